@@ -4,15 +4,15 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use anyhow::{Context, Result, ensure};
+use csi_client::create;
 use proto::csi::v1::snapshot_metadata_client::SnapshotMetadataClient;
 use proto::csi::v1::{GetMetadataAllocatedRequest, GetMetadataDeltaRequest, VolumeGroupSnapshot};
 use tests::Lab;
-use tests::copies::Groups;
-use tests::requests::{MIB, create, retry, volume_id};
+use tests::requests::{MIB, expect_refused, retry};
 use tonic::{Code, Status};
 
 use crate::linux::cluster;
-use crate::snapshots::{expect_refused, file};
+use crate::snapshots::file;
 
 const SIZE: i64 = 64 * MIB;
 const BLOCK: i64 = 4096;
@@ -41,15 +41,15 @@ fn member(group: &VolumeGroupSnapshot, volume: &str) -> Result<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn changes_are_streamed_and_resumed_and_bad_requests_get_their_codes() -> Result<()> {
     Lab::run_on(cluster(), async |lab| {
-        let (csi, groups) = (lab.csi("controller-0")?, Groups::new(lab, "controller-0")?);
-        let volume = volume_id(retry("create", || csi.create(create("disk", SIZE))).await?);
-        let other = volume_id(retry("create", || csi.create(create("other", MIB))).await?);
+        let csi = lab.csi("controller-0")?;
+        let volume = retry("create", || csi.create(create("disk", SIZE))).await?.volume_id;
+        let other = retry("create", || csi.create(create("other", MIB))).await?.volume_id;
         let both = [volume.as_str(), &other];
-        let old = retry("snapshot", || groups.create("old", &both)).await?;
+        let old = retry("snapshot", || csi.snapshot_group("old", &both)).await?;
         let written = Vec::from_iter((0..EXTENTS).map(|number| 4 * number * BLOCK..(4 * number + 1) * BLOCK));
         let data = file(lab, &volume)?;
         written.iter().try_for_each(|bytes| data.write_all_at(&[7; BLOCK as usize], bytes.start as u64))?;
-        let new = retry("snapshot", || groups.create("new", &both)).await?;
+        let new = retry("snapshot", || csi.snapshot_group("new", &both)).await?;
         let (base, target, foreign) = (member(&old, &volume)?, member(&new, &volume)?, member(&old, &other)?);
         let request = |base: &str, target: &str, starting_offset, max_results| GetMetadataDeltaRequest {
             base_snapshot_id: base.to_owned(),
@@ -82,12 +82,12 @@ async fn changes_are_streamed_and_resumed_and_bad_requests_get_their_codes() -> 
             (request(&base, &target, SIZE + 1, 0), Code::OutOfRange, "starting_offset"),
             (request(&base, &new.group_snapshot_id, 0, 0), Code::NotFound, &new.group_snapshot_id),
         ] {
-            expect_refused(delta(lab, bad).await, code, words)?;
+            expect_refused(delta(lab, bad).await, code, &[words])?;
         }
-        retry("delete", || groups.delete(&old)).await?;
-        expect_refused(delta(lab, request(&base, &target, 0, 0)).await, Code::NotFound, &base)?;
+        retry("delete", || csi.delete_group(&old)).await?;
+        expect_refused(delta(lab, request(&base, &target, 0, 0)).await, Code::NotFound, &[&base])?;
         // A stream that is not read holds nothing back.
-        retry("delete", || groups.delete(&new)).await?;
+        retry("delete", || csi.delete_group(&new)).await?;
         drop(abandoned);
         Ok(())
     })

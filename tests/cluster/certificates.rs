@@ -8,11 +8,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use csi_client::create;
 use jiff::Timestamp;
 use lab::dev::Cluster;
 use serde_json::{Value, json};
 use tests::kubernetes::SimulatedApiServer;
-use tests::requests::{MIB, create, retry};
+use tests::requests::{MIB, retry};
 use tests::{Lab, tools};
 use tokio::process::Command;
 

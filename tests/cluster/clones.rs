@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use commands::certificates::{Authority, Owner};
+use csi_client::with_timeout;
 use lab::dev::Cluster;
 use proto::node::v1::RegisterRequest;
 use proto::node::v1::node_gateway_client::NodeGatewayClient;
-use tests::requests::{eventually, unpublish, with_timeout};
+use tests::requests::eventually;
 use tests::{Lab, tls_channel};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -75,13 +76,13 @@ async fn a_cloned_node_does_not_free_the_originals_volumes() -> Result<()> {
             Ok(())
         })
         .await?;
-        expect_held(csi.unpublish(unpublish(&volume.id, NODE)).await)?;
+        expect_held(csi.unpublish(&volume.id, NODE).await)?;
         ensure!(phase(lab, &volume).await? == "Granted", "the original lost its volume");
 
         // While the original's plugin is down, the clone can register. That does not prove the original off.
         lab.kill(NODE)?;
         eventually("the clone is registered", async || clone.register().await.context("refused")).await?;
-        let kept = csi.unpublish(unpublish(&volume.id, NODE)).await;
+        let kept = csi.unpublish(&volume.id, NODE).await;
         ensure!(kept.as_ref().is_err_and(|status| status.code() == Code::Unavailable), "{kept:?}");
         ensure!(phase(lab, &volume).await? == "Revoking", "the original may still be connected");
         lab.start(NODE)
@@ -99,7 +100,7 @@ async fn a_node_that_returns_after_its_clone_registered_keeps_its_attachment() -
         lab.kill(NODE)?;
         let mut clone = Machine::named(lab, NODE, NODE).await?;
         eventually("the clone is registered", async || clone.register().await.context("refused")).await?;
-        csi.unpublish(unpublish(&volume.id, NODE)).await.context("the new boot ID did not prove a reboot")?;
+        csi.unpublish(&volume.id, NODE).await.context("the new boot ID did not prove a reboot")?;
         // The plugin starts with the old boot ID, which shows that the machine was never off.
         lab.start(NODE)?;
         eventually("both machines are refused", async || {

@@ -3,12 +3,13 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
+use csi_client::create;
 use lab::dev::{Appliance, Cluster, Server};
 use serde_json::json;
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
 use tests::kubernetes::{Kubelets, objects};
-use tests::requests::{MIB, create, eventually, eventually_within, publish, retry, volume_id};
+use tests::requests::{MIB, eventually, eventually_within, retry};
 use tests::server::{self, HungDisk};
 use tests::{Lab, lose_everything};
 
@@ -331,14 +332,14 @@ async fn a_pod_whose_attachment_a_restored_ledger_lacks_is_not_recovered() -> Re
     run("manual", async |scene| {
         let (csi, mut ids) = (scene.lab.csi("controller-0")?, Vec::new());
         for name in ["later", "pending"] {
-            let id = volume_id(retry("create", || csi.create(create(name, MIB))).await?);
+            let id = retry("create", || csi.create(create(name, MIB))).await?.volume_id;
             scene.kubelets.api.put(objects::bound_claim(&id, name));
             scene.kubelets.api.put([objects::pod_of("StatefulSet", name, A, &[name])]);
             ids.push(id);
         }
         let backup = scene.lab.directory().join("ledger.backup").display().to_string();
         ctl_ok(scene.lab, &["backup", &backup]).await?;
-        retry("publish", || csi.publish(publish(&ids[0], A))).await?;
+        retry("publish", || csi.publish(&ids[0], A)).await?;
         lose_everything(scene.lab).await?;
         ctl_eventually_ok(scene.lab, &["restore", &backup]).await?;
 

@@ -3,8 +3,9 @@
 use std::process::{Output, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
+use csi_client::create;
 use serde_json::Value;
-use tests::requests::{MIB, create, publish, retry, unpublish, volume_id};
+use tests::requests::{MIB, retry};
 use tests::{Lab, tools};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -42,8 +43,8 @@ async fn holders(lab: &Lab) -> Result<Vec<String>> {
 async fn a_force_detach_needs_a_confirmation_and_is_recorded() -> Result<()> {
     Lab::run(async |lab| {
         let csi = lab.csi("controller-1")?;
-        let id = volume_id(retry("create", || csi.create(create("detached", MIB))).await?);
-        retry("publish", || csi.publish(publish(&id, NODE))).await?;
+        let id = retry("create", || csi.create(create("detached", MIB))).await?.volume_id;
+        retry("publish", || csi.publish(&id, NODE)).await?;
 
         let refused = ctl(lab, &["detach", &id, NODE], "").await?;
         let printed = String::from_utf8_lossy(&refused.stderr);
@@ -71,13 +72,11 @@ async fn a_force_detach_needs_a_confirmation_and_is_recorded() -> Result<()> {
         let printed = String::from_utf8_lossy(&again.stdout);
         ensure!(again.status.success() && printed.contains("nothing was changed"), "{again:?}");
 
-        let Err(status) = csi.publish(publish(&id, NODE)).await else {
-            bail!("published again without an unpublish")
-        };
+        let Err(status) = csi.publish(&id, NODE).await else { bail!("published again without an unpublish") };
         ensure!(status.code() == Code::FailedPrecondition, "{status:?}");
-        retry("publish elsewhere", || csi.publish(publish(&id, "node-b"))).await?;
-        retry("unpublish", || csi.unpublish(unpublish(&id, NODE))).await?;
-        retry("publish once more", || csi.publish(publish(&id, NODE))).await?;
+        retry("publish elsewhere", || csi.publish(&id, "node-b")).await?;
+        retry("unpublish", || csi.unpublish(&id, NODE)).await?;
+        retry("publish once more", || csi.publish(&id, NODE)).await?;
 
         let shown = ctl(lab, &["volume", &id, "--history", "-o", "json"], "").await?;
         let shown: Value = serde_json::from_slice(&shown.stdout).context("invalid JSON")?;

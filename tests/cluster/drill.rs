@@ -1,11 +1,12 @@
 //! `ctl drill leader`, and lists in pages.
 
 use anyhow::{Context, Result, ensure};
+use csi_client::create;
 use proto::operator::v1::{EndLeadershipRequest, ListVolumesRequest};
 use serde_json::Value;
 use tests::Lab;
 use tests::ctl::{ctl, ctl_eventually_ok};
-use tests::requests::{MIB, create, eventually, retry};
+use tests::requests::{MIB, eventually, retry};
 use tonic::Code;
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use csi_client::{Csi, create};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use tests::requests::{MIB, create, delete, expand, retry, volume_id};
-use tests::{Csi, Lab};
+use tests::Lab;
+use tests::requests::{MIB, retry};
 use tokio::task::JoinSet;
 
 const KILLS: u64 = 20;
@@ -35,7 +36,7 @@ async fn a_killed_leader_leaves_no_partial_changes() -> Result<()> {
             while ready.len() < 2 {
                 let csi = lab.csi(&lab.leader_name().await?)?;
                 let name = format!("kill-{kill}-ready-{}", ready.len());
-                ready.push(volume_id(retry("create", || csi.create(create(&name, MIB))).await?));
+                ready.push(retry("create", || csi.create(create(&name, MIB))).await?.volume_id);
             }
             let (grown, doomed) = (ready.remove(0), ready.remove(0));
             let leader = lab.leader_name().await?;
@@ -63,16 +64,16 @@ fn send(csi: &Csi, kill: u64, grown: String, doomed: String) -> JoinSet<Outcome>
     callers.spawn(async move {
         let answer = caller.create(create(&format!("kill-{kill}-new"), MIB)).await;
         let acknowledged = answer.is_ok();
-        Outcome::Created { id: answer.map(volume_id).unwrap_or_default(), acknowledged }
+        Outcome::Created { id: answer.map(|volume| volume.volume_id).unwrap_or_default(), acknowledged }
     });
     let caller = csi.clone();
     callers.spawn(async move {
-        let acknowledged = caller.expand(expand(&grown, 2 * MIB)).await.is_ok();
+        let acknowledged = caller.expand(&grown, 2 * MIB).await.is_ok();
         Outcome::Expanded { id: grown, acknowledged }
     });
     let caller = csi.clone();
     callers.spawn(async move {
-        let acknowledged = caller.delete(delete(&doomed)).await.is_ok();
+        let acknowledged = caller.delete(&doomed).await.is_ok();
         Outcome::Deleted { id: doomed, acknowledged }
     });
     callers

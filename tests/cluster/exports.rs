@@ -3,17 +3,18 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
+use csi_client::create;
 use serde_json::{Value, json};
 use tests::Lab;
-use tests::requests::{MIB, create, eventually, publish, retry, unpublish, volume_id};
+use tests::requests::{MIB, eventually, retry};
 
 /// Waits until a publish through `replica` and its unpublish take one entry each.
 async fn expect_one_entry(lab: &Lab, replica: &str, id: &str) -> Result<()> {
     let (csi, leader) = (lab.csi(replica)?, lab.leader_name().await?);
     eventually("a publish takes one entry", async || {
         let before = lab.status(&leader).await?.applied_index;
-        csi.publish(publish(id, "node-a")).await?;
-        csi.unpublish(unpublish(id, "node-a")).await?;
+        csi.publish(id, "node-a").await?;
+        csi.unpublish(id, "node-a").await?;
         let after = lab.status(&leader).await?.applied_index;
         ensure!(after == before.map(|index| index + 2), "the log went from {before:?} to {after:?}");
         Ok(())
@@ -36,7 +37,7 @@ async fn a_publish_takes_one_entry_unless_the_export_is_off_or_the_cluster_is_fe
     Lab::run(async |lab| {
         let follower = lab.follower_name().await?;
         let csi = lab.csi(&follower)?;
-        let id = volume_id(retry("create", || csi.create(create("disk", MIB))).await?);
+        let id = retry("create", || csi.create(create("disk", MIB))).await?.volume_id;
         expect_one_entry(lab, &lab.leader_name().await?, &id).await?;
         expect_one_entry(lab, &follower, &id).await?;
 
@@ -45,9 +46,9 @@ async fn a_publish_takes_one_entry_unless_the_export_is_off_or_the_cluster_is_fe
             Some(())
         })
         .await?;
-        retry("publish", || csi.publish(publish(&id, "node-a"))).await?;
+        retry("publish", || csi.publish(&id, "node-a")).await?;
         lab.appliance()?.expect_agrees(&lab.ledger().await?)?;
-        retry("unpublish", || csi.unpublish(unpublish(&id, "node-a"))).await?;
+        retry("unpublish", || csi.unpublish(&id, "node-a")).await?;
 
         // Another cluster takes over. The leader learns it from its next change, before the follower reads the fence again.
         change_appliance(lab, |state| {
@@ -59,7 +60,7 @@ async fn a_publish_takes_one_entry_unless_the_export_is_off_or_the_cluster_is_fe
         .await?;
         ensure!(csi.create(create("fenced", MIB)).await.is_err(), "the fence was passed");
         for name in lab.controllers() {
-            let answer = lab.csi(&name)?.publish(publish(&id, "node-a")).await;
+            let answer = lab.csi(&name)?.publish(&id, "node-a").await;
             ensure!(answer.as_ref().is_err_and(|status| status.message().contains("term")), "{answer:?}");
         }
         Ok(())

@@ -7,10 +7,10 @@ use anyhow::{Result, ensure};
 use lab::dev::{Cluster, Server};
 use tests::Lab;
 use tests::kubernetes::{SimulatedApiServer, objects};
-use tests::requests::{eventually, publish, retry};
+use tests::requests::{created, eventually, expect_refused, retry};
 use tonic::Code;
 
-use crate::several::{created, expect_refused, in_pools};
+use crate::several::in_pools;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_vm_whose_disks_cannot_all_get_a_snapshot_is_named_beforehand() -> Result<()> {
@@ -29,7 +29,7 @@ async fn a_vm_whose_disks_cannot_all_get_a_snapshot_is_named_beforehand() -> Res
                     let file = lab.named_server_config(pool).directory.join(format!("linux/{id}.img"));
                     File::options().write(true).open(file)?.write_all(&vec![1; 1 << 20])?;
                 }
-                retry("publish", || csi.publish(publish(&id, "node-a"))).await?;
+                retry("publish", || csi.publish(&id, "node-a")).await?;
                 kubernetes.put(objects::bound_claim(&id, claim));
                 ids.push(id);
             }

@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use csi_client::{Csi, create};
 use proto::operator::v1::Volume;
-use tests::requests::{MIB, create, publish, retry, unpublish, volume_id};
-use tests::{Csi, Lab, tools};
+use tests::requests::{MIB, retry};
+use tests::{Lab, tools};
 use tokio::process::Command;
 
 const ROUNDS: usize = 5;
@@ -30,11 +31,9 @@ async fn publish_in_a_loop(
     let mut result = LoopResult { slowest: Duration::ZERO, publishes: 0 };
     while !enough.load(Ordering::Relaxed) {
         let begun = Instant::now();
-        csi.publish(publish(&id, "node-a")).await.with_context(|| format!("publish {}", result.publishes))?;
+        csi.publish(&id, "node-a").await.with_context(|| format!("publish {}", result.publishes))?;
         result.slowest = result.slowest.max(begun.elapsed());
-        csi.unpublish(unpublish(&id, "node-a"))
-            .await
-            .with_context(|| format!("unpublish {}", result.publishes))?;
+        csi.unpublish(&id, "node-a").await.with_context(|| format!("unpublish {}", result.publishes))?;
         result.publishes += 1;
         published.send_replace(result.publishes);
     }
@@ -48,7 +47,7 @@ async fn no_publish_fails_when_leaders_are_terminated() -> Result<()> {
             let leader = lab.leader_name().await?;
             // Calls go through a replica that stays, because the sidecars of a terminated pod end with it.
             let csi = lab.csi(&lab.follower_name().await?)?;
-            let id = volume_id(retry("create", || csi.create(create(&format!("round-{round}"), MIB))).await?);
+            let id = retry("create", || csi.create(create(&format!("round-{round}"), MIB))).await?.volume_id;
             let enough = Arc::new(AtomicBool::new(false));
             let (published, mut count) = tokio::sync::watch::channel(0);
             let looping = tokio::spawn(publish_in_a_loop(csi, id, published, enough.clone()));
@@ -101,7 +100,7 @@ async fn slowest_publish(lab: &mut Lab, round: usize, change: Change) -> Result<
     let leader = lab.leader_name().await?;
     let csi = lab.csi(&lab.follower_name().await?)?;
     let name = format!("{change:?}-{round}").to_lowercase();
-    let id = volume_id(retry("create", || csi.create(create(&name, MIB))).await?);
+    let id = retry("create", || csi.create(create(&name, MIB))).await?.volume_id;
     let enough = Arc::new(AtomicBool::new(false));
     let (published, mut count) = tokio::sync::watch::channel(0);
     let looping = tokio::spawn(publish_again(csi.clone(), id.clone(), published, enough.clone()));
@@ -129,7 +128,7 @@ async fn slowest_publish(lab: &mut Lab, round: usize, change: Change) -> Result<
     if change != Change::HandOver {
         lab.start_again(&leader).await?;
     }
-    retry("unpublish", || csi.unpublish(unpublish(&id, "node-a"))).await?;
+    retry("unpublish", || csi.unpublish(&id, "node-a")).await?;
     Ok((result.slowest, id))
 }
 
@@ -142,10 +141,10 @@ async fn publish_again(
     enough: Arc<AtomicBool>,
 ) -> Result<LoopResult> {
     let mut result = LoopResult { slowest: Duration::ZERO, publishes: 0 };
-    retry("publish", || csi.publish(publish(&id, "node-a"))).await?;
+    retry("publish", || csi.publish(&id, "node-a")).await?;
     while !enough.load(Ordering::Relaxed) {
         let begun = Instant::now();
-        csi.publish(publish(&id, "node-a")).await.with_context(|| format!("publish {}", result.publishes))?;
+        csi.publish(&id, "node-a").await.with_context(|| format!("publish {}", result.publishes))?;
         result.slowest = result.slowest.max(begun.elapsed());
         result.publishes += 1;
         published.send_replace(result.publishes);

@@ -6,17 +6,14 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
+use csi_client::{Csi, Volume, create, file_system, of_snapshot, of_volume, rwx_block};
 use proto::csi::v1::volume_capability::{AccessType, MountVolume};
-use proto::csi::v1::volume_content_source::{SnapshotSource, Type, VolumeSource};
 use proto::csi::v1::{
-    ControllerExpandVolumeRequest, ControllerGetVolumeRequest, ControllerPublishVolumeRequest,
     CreateVolumeRequest, GetCapacityRequest, ListVolumesRequest, Topology, TopologyRequirement,
-    ValidateVolumeCapabilitiesRequest, VolumeCapability, VolumeContentSource,
+    ValidateVolumeCapabilitiesRequest, VolumeCapability,
 };
-use tests::requests::{
-    MIB, create, delete, expand, mounted, publish, retry, rwx_block, unpublish, volume_id,
-};
-use tests::{Csi, Lab};
+use tests::Lab;
+use tests::requests::{MIB, retry};
 use tonic::{Code, Status};
 
 /// Strings that are invalid wherever an identifier is expected.
@@ -52,12 +49,12 @@ fn malformed() -> Vec<String> {
 enum Call {
     Create(Box<CreateVolumeRequest>),
     Delete(String),
-    Publish(Box<ControllerPublishVolumeRequest>),
+    Publish(Box<Volume>, String),
     Unpublish(String, String),
     Validate(Box<ValidateVolumeCapabilitiesRequest>),
     List(ListVolumesRequest),
     Capacity(Box<GetCapacityRequest>),
-    Expand(Box<ControllerExpandVolumeRequest>),
+    Expand(String, Option<VolumeCapability>),
     Get(String),
 }
 
@@ -65,14 +62,16 @@ impl Call {
     async fn send(self, csi: &Csi) -> Result<(), Status> {
         match self {
             Self::Create(request) => csi.create(*request).await.map(drop),
-            Self::Delete(id) => csi.delete(delete(&id)).await.map(drop),
-            Self::Publish(request) => csi.publish(*request).await.map(drop),
-            Self::Unpublish(id, node) => csi.unpublish(unpublish(&id, &node)).await.map(drop),
-            Self::Validate(request) => csi.validate(*request).await.map(drop),
-            Self::List(request) => csi.list(request).await.map(drop),
+            Self::Delete(id) => csi.delete(&id).await.map(drop),
+            Self::Publish(volume, node) => csi.publish_with(&volume, &node).await.map(drop),
+            Self::Unpublish(id, node) => csi.unpublish(&id, &node).await.map(drop),
+            Self::Validate(request) => {
+                csi.controller().validate_volume_capabilities(*request).await.map(drop)
+            }
+            Self::List(request) => csi.controller().list_volumes(request).await.map(drop),
             Self::Capacity(request) => csi.capacity(*request).await.map(drop),
-            Self::Expand(request) => csi.expand(*request).await.map(drop),
-            Self::Get(volume_id) => csi.get(ControllerGetVolumeRequest { volume_id }).await.map(drop),
+            Self::Expand(id, capability) => csi.expand_with(&id, MIB, capability).await.map(drop),
+            Self::Get(volume_id) => csi.get(&volume_id).await.map(drop),
         }
     }
 }
@@ -101,11 +100,7 @@ fn one(key: &str, value: &str) -> BTreeMap<String, String> {
 }
 
 fn mount(volume: MountVolume) -> VolumeCapability {
-    VolumeCapability { access_type: Some(AccessType::Mount(volume)), ..mounted() }
-}
-
-fn fs_type(text: &str) -> VolumeCapability {
-    mount(MountVolume { fs_type: text.to_owned(), ..Default::default() })
+    VolumeCapability { access_type: Some(AccessType::Mount(volume)), ..file_system("") }
 }
 
 fn mount_flag(text: &str) -> VolumeCapability {
@@ -126,14 +121,10 @@ fn create_with(change: impl FnOnce(&mut CreateVolumeRequest)) -> Call {
     Call::Create(Box::new(request))
 }
 
-fn from(source: Type) -> Call {
-    create_with(|request| request.volume_content_source = Some(VolumeContentSource { r#type: Some(source) }))
-}
-
-fn publish_with(volume: &str, change: impl FnOnce(&mut ControllerPublishVolumeRequest)) -> Call {
-    let mut request = publish(volume, "node-a");
-    change(&mut request);
-    Call::Publish(Box::new(request))
+fn publish_with(id: &str, change: impl FnOnce(&mut Volume)) -> Call {
+    let mut volume = Volume::rwx_block(id);
+    change(&mut volume);
+    Call::Publish(Box::new(volume), "node-a".to_owned())
 }
 
 fn validate_with(volume: &str, change: impl FnOnce(&mut ValidateVolumeCapabilitiesRequest)) -> Call {
@@ -150,12 +141,6 @@ fn capacity_with(change: impl FnOnce(&mut GetCapacityRequest)) -> Call {
     let mut request = GetCapacityRequest::default();
     change(&mut request);
     Call::Capacity(Box::new(request))
-}
-
-fn expand_with(volume: &str, capability: VolumeCapability) -> Call {
-    let request =
-        ControllerExpandVolumeRequest { volume_capability: Some(capability), ..expand(volume, MIB) };
-    Call::Expand(Box::new(request))
 }
 
 const CREATE: &[Field] = &[
@@ -193,7 +178,7 @@ const CREATE: &[Field] = &[
         create_with(|r| r.mutable_parameters = one(text, text))
     }),
     optional("CreateVolume", "fs_type", |_, text| {
-        create_with(|r| r.volume_capabilities = vec![fs_type(text)])
+        create_with(|r| r.volume_capabilities = vec![file_system(text)])
     }),
     required("CreateVolume", "mount_flags", |_, text| {
         create_with(|r| r.volume_capabilities = vec![mount_flag(text)])
@@ -202,10 +187,10 @@ const CREATE: &[Field] = &[
         create_with(|r| r.volume_capabilities = vec![mount_group(text)])
     }),
     required("CreateVolume", "volume_content_source", |_, text| {
-        from(Type::Snapshot(SnapshotSource { snapshot_id: text.to_owned() }))
+        create_with(|r| r.volume_content_source = Some(of_snapshot(text)))
     }),
     required("CreateVolume", "volume_content_source", |_, text| {
-        from(Type::Volume(VolumeSource { volume_id: text.to_owned() }))
+        create_with(|r| r.volume_content_source = Some(of_volume(text)))
     }),
     required("CreateVolume", "accessibility_requirements.requisite", |_, text| {
         create_with(|r| {
@@ -225,19 +210,19 @@ const OTHERS: &[Field] = &[
     required("DeleteVolume", "volume_id", |_, text| Call::Delete(text.to_owned())),
     required("ControllerPublishVolume", "volume_id", |_, text| publish_with(text, |_| ())),
     required("ControllerPublishVolume", "node_id", |id, text| {
-        publish_with(id, |r| r.node_id = text.to_owned())
+        Call::Publish(Box::new(Volume::rwx_block(id)), text.to_owned())
     }),
     required("ControllerPublishVolume", "volume_context", |id, text| {
-        publish_with(id, |r| r.volume_context = one(text, "x"))
+        publish_with(id, |v| v.context = one(text, "x"))
     }),
     required("ControllerPublishVolume", "volumePath", |id, text| {
-        publish_with(id, |r| r.volume_context = one("volumePath", text))
+        publish_with(id, |v| v.context = one("volumePath", text))
     }),
     optional("ControllerPublishVolume", "fs_type", |id, text| {
-        publish_with(id, |r| r.volume_capability = Some(fs_type(text)))
+        publish_with(id, |v| v.capability = file_system(text))
     }),
     required("ControllerPublishVolume", "mount_flags", |id, text| {
-        publish_with(id, |r| r.volume_capability = Some(mount_flag(text)))
+        publish_with(id, |v| v.capability = mount_flag(text))
     }),
     required("ControllerUnpublishVolume", "volume_id", |_, text| {
         Call::Unpublish(text.to_owned(), "node-a".to_owned())
@@ -268,8 +253,10 @@ const OTHERS: &[Field] = &[
     required("GetCapacity", "mount_flags", |_, text| {
         capacity_with(|r| r.volume_capabilities = vec![mount_flag(text)])
     }),
-    required("ControllerExpandVolume", "volume_id", |_, text| Call::Expand(Box::new(expand(text, MIB)))),
-    required("ControllerExpandVolume", "mount_flags", |id, text| expand_with(id, mount_flag(text))),
+    required("ControllerExpandVolume", "volume_id", |_, text| Call::Expand(text.to_owned(), None)),
+    required("ControllerExpandVolume", "mount_flags", |id, text| {
+        Call::Expand(id.to_owned(), Some(mount_flag(text)))
+    }),
     required("ControllerGetVolume", "volume_id", |_, text| Call::Get(text.to_owned())),
 ];
 
@@ -284,7 +271,7 @@ fn is_valid_name(field: &Field, text: &str) -> bool {
 async fn malformed_strings_are_refused() -> Result<()> {
     Lab::run(async |lab| {
         let csi = lab.csi(&lab.follower_name().await?)?;
-        let id = volume_id(retry("create", || csi.create(create("victim", MIB))).await?);
+        let id = retry("create", || csi.create(create("victim", MIB))).await?.volume_id;
         let before = (lab.appliance()?, lab.ledger().await?);
         let mut refused = 0;
         for name in [lab.leader_name().await?, lab.follower_name().await?] {

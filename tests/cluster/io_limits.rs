@@ -4,13 +4,12 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use lab::dev::requests::unstage;
+use csi_client::{CreateOptions, create, of_snapshot, of_volume};
 use proto::csi::v1::CreateVolumeRequest;
 use serde_json::{Value, json};
 use tests::connected::ConnectedVolume;
-use tests::copies::{of_snapshot, of_volume};
 use tests::ctl::{ctl_eventually_ok, ctl_ok};
-use tests::requests::{MIB, create, delete, eventually, publish, retry, unpublish, volume_id};
+use tests::requests::{MIB, eventually, retry};
 use tests::{Lab, lose_everything};
 use tonic::Code;
 
@@ -23,8 +22,7 @@ const AS_CREATED: &str = "riops=100 wiops=200 rbps=max wbps=max";
 const UNLIMITED: &str = "riops=max wiops=max rbps=max wbps=max";
 
 fn limited() -> CreateVolumeRequest {
-    let mut request = create("limited", MIB);
-    request.parameters.extend(["readIops", "writeIops"].map(|key| (key.to_owned(), "100".to_owned())));
+    let mut request = create("limited", MIB).with_parameters(&[("readIops", "100"), ("writeIops", "100")]);
     request.mutable_parameters.insert("writeIops".to_owned(), "200".to_owned());
     request
 }
@@ -111,14 +109,9 @@ async fn both_nodes_of_a_migration_follow_the_ledger() -> Result<()> {
 async fn an_unstage_is_not_limited() -> Result<()> {
     Lab::run(async |lab| {
         let files = [create_cgroup(lab, NODES[0])?];
-        let id = ConnectedVolume::requested(lab, &lab.csi(CONTROLLER)?, limited(), NODES[0]).await?.id;
-        let staging = lab.state_directory(NODES[0]).join("kubelet").join(&id);
-        eventually("unstage", async || {
-            lab.csi_node(NODES[0])?.node_unstage_volume(unstage(&id, &staging)).await?;
-            Ok(())
-        })
-        .await?;
-        expect_entry(&files, &id, UNLIMITED)
+        let volume = ConnectedVolume::requested(lab, &lab.csi(CONTROLLER)?, limited(), NODES[0]).await?;
+        eventually("unstage", async || Ok(volume.kubelet(lab)?.unstage().await?)).await?;
+        expect_entry(&files, &volume.id, UNLIMITED)
     })
     .await
 }
@@ -160,11 +153,11 @@ async fn limits_outlast_the_plugin_and_the_ledger() -> Result<()> {
 async fn limits_stay_with_their_volume_through_a_rebuild_copies_and_the_trash() -> Result<()> {
     Lab::run_on(crate::linux::cluster(), async |lab| {
         let csi = lab.csi(CONTROLLER)?;
-        let created = retry("create", || csi.create(limited())).await?.volume.context("no volume")?;
+        let created = retry("create", || csi.create(limited())).await?;
         let (id, objects) = (created.volume_id, lab.directory().join("objects.json").display().to_string());
         // The trash keeps only volumes that were attached.
-        retry("publish", || csi.publish(publish(&id, NODES[0]))).await?;
-        retry("unpublish", || csi.unpublish(unpublish(&id, NODES[0]))).await?;
+        retry("publish", || csi.publish(&id, NODES[0])).await?;
+        retry("unpublish", || csi.unpublish(&id, NODES[0])).await?;
         let list = json!({"items": [{"kind": "PersistentVolume", "metadata": {"name": "limited"}, "spec": {
             "accessModes": ["ReadWriteMany"], "volumeMode": "Block", "capacity": {"storage": "1Mi"},
             "volumeAttributesClassName": "slow",
@@ -182,13 +175,13 @@ async fn limits_stay_with_their_volume_through_a_rebuild_copies_and_the_trash() 
 
         let snapshot = retry("snapshot", || csi.snapshot("snapshot", &id)).await?.snapshot_id;
         for (name, source, own) in [("clone", of_volume(&id), None), ("restore", of_snapshot(&snapshot), Some("50"))] {
-            let mut request = CreateVolumeRequest { volume_content_source: Some(source), ..create(name, MIB) };
+            let mut request = create(name, MIB).with_source(source);
             request.mutable_parameters.extend(own.map(|rate| ("writeIops".to_owned(), rate.to_owned())));
-            let copy = volume_id(retry("copy", || csi.create(request.clone())).await?);
+            let copy = retry("copy", || csi.create(request.clone())).await?.volume_id;
             expect_write_iops(lab, &copy, own).await?;
         }
 
-        retry("delete", || csi.delete(delete(&id))).await?;
+        retry("delete", || csi.delete(&id)).await?;
         let trash: Value = serde_json::from_str(&ctl_ok(lab, &["trash", "-o", "json"]).await?)?;
         let entry = trash["entries"][0]["id"].as_str().context("the trash is empty")?;
         ctl_eventually_ok(lab, &["undelete-volume", "default", entry]).await?;

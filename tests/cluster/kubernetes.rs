@@ -7,17 +7,17 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lab::dev::requests::unstage;
+use csi_client::{Csi, context, create};
 use lab::dev::{Cluster, ClusterBuilder};
 use proto::operator::v1::{ListMigrationsRequest, Migration};
 use serde_json::{Value, json};
+use tests::Lab;
 use tests::connected::ConnectedVolume;
 use tests::kubernetes::objects::{
     NAMESPACE, bound_claim, launcher, migrating_vm, migration, target_of_migration, vmi,
 };
 use tests::kubernetes::{SimulatedApiServer, watch_simulated};
-use tests::requests::{MIB, create, eventually, publish, retry, unpublish, volume_id};
-use tests::{Csi, Lab};
+use tests::requests::{MIB, eventually, retry};
 use tonic::{Code, Status};
 
 use crate::sessions::wait_for_metric;
@@ -33,8 +33,8 @@ async fn volume(
     class: &[(&str, &str)],
 ) -> Result<String> {
     let mut request = create(claim, MIB);
-    request.parameters = class.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-    let id = volume_id(retry("create", || csi.create(request.clone())).await?);
+    request.parameters = context(class);
+    let id = retry("create", || csi.create(request.clone())).await?.volume_id;
     server.put(bound_claim(&id, claim));
     Ok(id)
 }
@@ -42,20 +42,18 @@ async fn volume(
 /// Waits until the publish to the target node is refused with this code. Other refusals are possible until
 /// this replica has observed all objects. An admission fails the test.
 async fn wait_for_refusal(csi: &Csi, id: &str, code: Code) -> Result<Status> {
-    let refused =
-        eventually("the publish is refused", async || match csi.publish(publish(id, TARGET)).await {
-            Err(status) if status.code() == code => Ok(Some(status)),
-            Err(status) => Err(status.into()),
-            Ok(_) => Ok(None),
-        });
+    let refused = eventually("the publish is refused", async || match csi.publish(id, TARGET).await {
+        Err(status) if status.code() == code => Ok(Some(status)),
+        Err(status) => Err(status.into()),
+        Ok(_) => Ok(None),
+    });
     refused.await?.context("the publish was admitted")
 }
 
 /// Waits until the publish to the target node is admitted, which requires that this replica has observed all
 /// objects.
 async fn wait_for_admission(csi: &Csi, id: &str) -> Result<()> {
-    eventually("the publish is admitted", async || Ok(csi.publish(publish(id, TARGET)).await.map(drop)?))
-        .await
+    eventually("the publish is admitted", async || Ok(csi.publish(id, TARGET).await.map(drop)?)).await
 }
 
 /// The reasons of all events on the claim, sorted.
@@ -118,14 +116,14 @@ async fn a_second_node_needs_a_migrating_vm() -> Result<()> {
             long_target.clone(),
         ]);
         for id in [&shared, &unchecked, &long, &large] {
-            retry("publish to the source", || csi.publish(publish(id, SOURCE))).await?;
+            retry("publish to the source", || csi.publish(id, SOURCE)).await?;
         }
 
         let refused = wait_for_refusal(&csi, &shared, Code::FailedPrecondition).await?;
         for part in ["virt-launcher-one (VM one)", "virt-launcher-two (VM two)", SOURCE] {
             ensure!(refused.message().contains(part), "{part} is not in {refused}");
         }
-        csi.publish(publish(&unchecked, TARGET)).await.context("the StorageClass disables the check")?;
+        csi.publish(&unchecked, TARGET).await.context("the StorageClass disables the check")?;
 
         // A restarted VM does not migrate, and a pending migration object does not change that.
         for waiting in [None, Some(migration("long-vm", "Pending"))] {
@@ -135,7 +133,7 @@ async fn a_second_node_needs_a_migrating_vm() -> Result<()> {
             // The first start after CDI's import gets the same refusal.
             ensure!(!refused.message().contains("restarted"), "{refused}");
         }
-        csi.publish(publish(&large, TARGET)).await.context("the VM migrates")?;
+        csi.publish(&large, TARGET).await.context("the VM migrates")?;
         server.put([target_of_migration(long_target, "long-vm")]);
         wait_for_admission(&csi, &long).await?;
 
@@ -150,9 +148,9 @@ async fn a_second_node_needs_a_migrating_vm() -> Result<()> {
         let refused = wait_for_refusal(&csi, &shared, Code::Unavailable).await?;
         ensure!(refused.message().contains("is broken"), "{refused}");
         ensure!(attached_nodes(lab, &shared).await? == [SOURCE], "the volume was attached during the outage");
-        csi.publish(publish(&first, SOURCE)).await.context("a first node does not need the API server")?;
+        csi.publish(&first, SOURCE).await.context("a first node does not need the API server")?;
         for id in [&large, &long] {
-            csi.publish(publish(id, TARGET)).await.context("it was admitted before the outage")?;
+            csi.publish(id, TARGET).await.context("it was admitted before the outage")?;
             ensure!(attached_nodes(lab, id).await? == [SOURCE, TARGET], "the outage changed the attachments");
             running_migration(lab, id).await.context("the outage ended the migration")?;
         }
@@ -192,18 +190,12 @@ async fn run_pod(
     node: &str,
 ) -> Result<()> {
     server.put([pod(name, node, "image", "Pending")]);
-    let published =
-        eventually("the pod gets the volume", async || Ok(csi.publish(publish(id, node)).await?));
-    let published = published.await?.publish_context;
+    let published = eventually("the pod gets the volume", async || Ok(csi.publish(id, node).await?)).await?;
     let volume =
         ConnectedVolume { id: id.to_owned(), node: node.to_owned(), published, context: Default::default() };
     volume.stage(lab).await?;
     ensure!(attached_nodes(lab, id).await? == [node]);
-    let staging = lab.state_directory(node).join("kubelet").join(id);
-    eventually("unstage", async || {
-        Ok(lab.csi_node(node)?.node_unstage_volume(unstage(id, &staging)).await?)
-    })
-    .await?;
+    eventually("unstage", async || Ok(volume.kubelet(lab)?.unstage().await?)).await?;
     server.put([pod(name, node, "image", "Succeeded")]);
     Ok(())
 }
@@ -218,14 +210,12 @@ async fn a_pod_returns(cluster: ClusterBuilder) -> Result<()> {
         run_pod(lab, &csi, &server, &id, "second", TARGET).await?;
 
         // Without a pod, as the attacher publishes again for the old VolumeAttachment.
-        ensure!(
-            csi.publish(publish(&id, SOURCE)).await.is_err() && attached_nodes(lab, &id).await? == [TARGET]
-        );
+        ensure!(csi.publish(&id, SOURCE).await.is_err() && attached_nodes(lab, &id).await? == [TARGET]);
         run_pod(lab, &csi, &server, &id, "third", SOURCE).await?;
 
         // The same for the other node, and a volume that is free.
-        retry("unpublish", || csi.unpublish(unpublish(&id, SOURCE))).await?;
-        let refused = retry("publish", || csi.publish(publish(&id, TARGET))).await;
+        retry("unpublish", || csi.unpublish(&id, SOURCE)).await?;
+        let refused = retry("publish", || csi.publish(&id, TARGET)).await;
         ensure!(format!("{refused:?}").contains("was force-detached from node node-b"), "{refused:?}");
         run_pod(lab, &csi, &server, &id, "fourth", TARGET).await
     })
@@ -249,12 +239,12 @@ async fn a_refused_vm_on_a_third_node_does_not_block_a_migration() -> Result<()>
         let csi = lab.csi(&lab.follower_name().await?)?;
         let id = ConnectedVolume::create(lab, &csi, "iso", SOURCE).await?.id;
         server.put(bound_claim(&id, "iso"));
-        let refused = retry("publish", || csi.publish(publish(&id, THIRD))).await;
+        let refused = retry("publish", || csi.publish(&id, THIRD)).await;
         ensure!(format!("{refused:?}").contains("virt-launcher-other (VM other)"), "{refused:?}");
 
         wait_for_admission(&csi, &id).await?;
-        let published = retry("publish", || csi.publish(publish(&id, TARGET))).await?.publish_context;
-        ensure!(csi.publish(publish(&id, THIRD)).await.is_err(), "a third node was admitted");
+        let published = retry("publish", || csi.publish(&id, TARGET)).await?;
+        ensure!(csi.publish(&id, THIRD).await.is_err(), "a third node was admitted");
 
         // On the target, the other VM would get the device, too. A restart of the controllers makes sure that each has seen it.
         server.put([other_vm(TARGET)]);
@@ -287,13 +277,13 @@ async fn a_publish_waits_for_its_pod_to_appear() -> Result<()> {
         let csi = lab.csi(&lab.follower_name().await?)?;
         let id = volume(&csi, &server, "late", &[]).await?;
         server.put([launcher("virt-launcher-one", "one", SOURCE, &["late"])]);
-        retry("publish to the source", || csi.publish(publish(&id, SOURCE))).await?;
+        retry("publish to the source", || csi.publish(&id, SOURCE)).await?;
 
         let appears = async {
             tokio::time::sleep(LATE).await;
             server.put([launcher("virt-launcher-two", "two", TARGET, &["late"])]);
         };
-        let (answer, ()) = tokio::join!(csi.publish(publish(&id, TARGET)), appears);
+        let (answer, ()) = tokio::join!(csi.publish(&id, TARGET), appears);
         let refused = answer.err().context("admitted although another VM has the volume")?;
         ensure!(refused.message().contains("virt-launcher-two (VM two)"), "{refused}");
         ensure!(attached_nodes(lab, &id).await? == [SOURCE]);
@@ -302,12 +292,12 @@ async fn a_publish_waits_for_its_pod_to_appear() -> Result<()> {
         let id = volume(&csi, &server, "moves", &[]).await?;
         let [vmi, migration, source, target] = migrating_vm("late-vm", SOURCE, TARGET, &["moves"]);
         server.put([vmi, source, target]);
-        retry("publish to the source", || csi.publish(publish(&id, SOURCE))).await?;
+        retry("publish to the source", || csi.publish(&id, SOURCE)).await?;
         let appears = async {
             tokio::time::sleep(LATE).await;
             server.put([migration]);
         };
-        let (answer, ()) = tokio::join!(csi.publish(publish(&id, TARGET)), appears);
+        let (answer, ()) = tokio::join!(csi.publish(&id, TARGET), appears);
         answer.context("refused before the migration object appeared").map(drop)
     })
     .await
@@ -327,9 +317,9 @@ async fn the_next_leader_takes_the_outcome_of_a_migration_from_kubevirt() -> Res
         for (name, leaves, ..) in rows {
             let id = volume(&csi, &server, name, &[]).await?;
             server.put(migrating_vm(name, SOURCE, TARGET, &[name]));
-            retry("publish to the source", || csi.publish(publish(&id, SOURCE))).await?;
+            retry("publish to the source", || csi.publish(&id, SOURCE)).await?;
             wait_for_admission(&csi, &id).await?;
-            retry("unpublish", || csi.unpublish(unpublish(&id, leaves))).await?;
+            retry("unpublish", || csi.unpublish(&id, leaves)).await?;
         }
         kill_leader(lab).await?;
         for (name, _, phase, event, result) in rows {
@@ -359,7 +349,7 @@ async fn each_event_is_posted_once_across_changes_of_leader() -> Result<()> {
         let id = volume(&csi, &server, "posted", &[]).await?;
         server.put(migrating_vm("posted-vm", SOURCE, TARGET, &["posted"]));
 
-        retry("publish to the source", || csi.publish(publish(&id, SOURCE))).await?;
+        retry("publish to the source", || csi.publish(&id, SOURCE)).await?;
         kill_leader(lab).await?;
         eventually("VolumeAttached", async || {
             ensure!(reasons(&server, "posted") == ["VolumeAttached"], "{:?}", reasons(&server, "posted"));
@@ -367,7 +357,7 @@ async fn each_event_is_posted_once_across_changes_of_leader() -> Result<()> {
         })
         .await?;
         let csi = lab.csi(&lab.follower_name().await?)?;
-        retry("publish to the target", || csi.publish(publish(&id, TARGET))).await?;
+        retry("publish to the target", || csi.publish(&id, TARGET)).await?;
         eventually("the event is counted", async || {
             let text = lab.metrics(&lab.leader_name().await?).await?;
             let line = "rds_csi_events_posted_total{reason=\"MigrationStarted\"} 1";
@@ -378,12 +368,12 @@ async fn each_event_is_posted_once_across_changes_of_leader() -> Result<()> {
         kill_leader(lab).await?;
         let csi = lab.csi(&lab.follower_name().await?)?;
         let third = eventually("the third node is refused", async || {
-            csi.publish(publish(&id, "node-c")).await.err().context("the third node was admitted")
+            csi.publish(&id, "node-c").await.err().context("the third node was admitted")
         });
         let third = third.await?;
         ensure!(third.code() == Code::FailedPrecondition, "{third}");
         server.put([migration("posted-vm", "Succeeded")]);
-        retry("unpublish from the source", || csi.unpublish(unpublish(&id, SOURCE))).await?;
+        retry("unpublish from the source", || csi.unpublish(&id, SOURCE)).await?;
         kill_leader(lab).await?;
 
         let mut expected = [
@@ -442,13 +432,13 @@ async fn the_volumes_of_one_vm_are_attached_one_after_another() -> Result<()> {
         }
         // After a refusal, this replica has observed the VM of the last volume, and so that of the others.
         let last = ids.last().context("no volumes")?;
-        retry("publish", || csi.publish(publish(last, SOURCE))).await?;
+        retry("publish", || csi.publish(last, SOURCE)).await?;
         wait_for_refusal(&csi, last, Code::FailedPrecondition).await?;
-        retry("unpublish", || csi.unpublish(unpublish(last, SOURCE))).await?;
+        retry("unpublish", || csi.unpublish(last, SOURCE)).await?;
 
         let calls = ids.iter().map(|id| {
             let (csi, id) = (csi.clone(), id.clone());
-            tokio::spawn(async move { csi.publish(publish(&id, SOURCE)).await })
+            tokio::spawn(async move { csi.publish(&id, SOURCE).await })
         });
         for call in calls.collect::<Vec<_>>() {
             // There are no retries: a publish that must wait does so within the call.

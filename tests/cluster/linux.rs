@@ -6,6 +6,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use backend::{ApplianceConfig, ApplianceKind};
+use csi_client::{CreateOptions, create};
 use futures::future::try_join_all;
 use lab::dev::{Appliance, Cluster, ClusterBuilder, STORAGE_SERVER};
 use proto::csi::v1::CreateVolumeRequest;
@@ -13,7 +14,7 @@ use routeros_simulator::generate_client_key;
 use state_machine::{AppliancePath, HostAddress};
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_ok};
-use tests::requests::{MIB, create, delete, eventually, publish, retry, unpublish, volume_id};
+use tests::requests::{MIB, eventually, retry};
 use tests::server::{HungDisk, client, offered};
 use tests::{Lab, tools};
 use tonic::Code;
@@ -31,20 +32,19 @@ async fn a_node_that_uses_a_volume_is_cut_off_only_once_it_is_silent() -> Result
         let csi = lab.csi(&lab.follower_name().await?)?;
         let mut volume = ConnectedVolume::create(lab, &csi, "used", NODE).await?;
         lab.open_device(NODE, &volume.id)?;
-        let refused = retry("unpublish", || csi.unpublish(unpublish(&volume.id, NODE))).await;
+        let refused = retry("unpublish", || csi.unpublish(&volume.id, NODE)).await;
         ensure!(format!("{refused:?}").contains("is in use on node"), "{refused:?}");
         ensure!(offered(lab)? == [volume.published["nvme_nqn"].as_str()]);
 
         lab.suspend(NODE)?;
-        eventually("the volume is free", async || Ok(csi.unpublish(unpublish(&volume.id, NODE)).await?))
-            .await?;
+        eventually("the volume is free", async || Ok(csi.unpublish(&volume.id, NODE).await?)).await?;
         ensure!(offered(lab)?.is_empty());
         let shown = ctl_ok(lab, &["volume", &volume.id, "--history"]).await?;
         ensure!(shown.contains("the appliance cut this attachment: the node did not answer"), "{shown}");
 
         // The node returns with its dead connection, and gets the volume again.
         lab.resume(NODE)?;
-        volume.published = retry("publish", || csi.publish(publish(&volume.id, NODE))).await?.publish_context;
+        volume.published = retry("publish", || csi.publish(&volume.id, NODE)).await?;
         volume.stage(lab).await?;
         let connection = fs::read_to_string(lab.state_directory(NODE).join("connected").join(&volume.id))?;
         ensure!(
@@ -70,7 +70,7 @@ async fn a_cut_that_hangs_is_no_proof_and_the_next_leader_completes_it() -> Resu
         let leader = lab.leader_name().await?;
         lab.kill(&leader)?;
         lab.start_again(&leader).await?;
-        let (was_in_mid_cut, second) = (disk.is_in_mid_cut(), csi.publish(publish(&id, "node-b")).await);
+        let (was_in_mid_cut, second) = (disk.is_in_mid_cut(), csi.publish(&id, "node-b").await);
         disk.recover()?;
         ensure!(was_in_mid_cut && !hung.success && hung.stderr.contains("without that proof"), "{hung:?}");
         ensure!(
@@ -80,11 +80,11 @@ async fn a_cut_that_hangs_is_no_proof_and_the_next_leader_completes_it() -> Resu
             "{second:?}"
         );
 
-        let published = retry("publish", || csi.publish(publish(&id, "node-b"))).await?.publish_context;
+        let published = retry("publish", || csi.publish(&id, "node-b")).await?;
         ensure!(offered(lab)? == [published["nvme_nqn"].as_str()]);
-        retry("unpublish", || csi.unpublish(unpublish(&id, "node-b"))).await?;
+        retry("unpublish", || csi.unpublish(&id, "node-b")).await?;
         // The node that was cut off still reports its connection.
-        retry("delete", || csi.delete(delete(&id))).await.map(drop)
+        retry("delete", || csi.delete(&id)).await.map(drop)
     })
     .await
 }
@@ -174,9 +174,9 @@ mod long_run {
             .await?;
             let mut ids = Vec::new();
             for index in 0..16 {
-                ids.push(volume_id(retry("create", || csi.create(create(&format!("v{index}"), MIB))).await?));
+                ids.push(retry("create", || csi.create(create(&format!("v{index}"), MIB))).await?.volume_id);
             }
-            try_join_all(ids.iter().map(|id| retry("publish", || csi.publish(publish(id, NODE))))).await?;
+            try_join_all(ids.iter().map(|id| retry("publish", || csi.publish(id, NODE)))).await?;
             ensure!(offered(lab)?.len() == ids.len());
             Ok(())
         })
@@ -185,10 +185,7 @@ mod long_run {
 }
 
 fn preallocated() -> CreateVolumeRequest {
-    CreateVolumeRequest {
-        parameters: [("preallocated".to_owned(), "true".to_owned())].into(),
-        ..create("written", 40 * MIB)
-    }
+    create("written", 40 * MIB).with_parameters(&[("preallocated", "true")])
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -216,7 +213,7 @@ async fn a_preallocation_shows_its_progress_and_the_next_leader_completes_it() -
         lab.kill(&leader)?;
         lab.start_again(&leader).await?;
         on_server("restore")?;
-        let id = volume_id(retry("create", || csi.create(preallocated())).await?);
+        let id = retry("create", || csi.create(preallocated())).await?.volume_id;
         let file = lab.server_config().directory.join(format!("storage-pool/rds-csi/{id}.img"));
         ensure!(fs::metadata(file)?.blocks() * 512 >= 40 << 20);
         Ok(())

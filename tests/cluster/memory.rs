@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use commands::certificates::{Authority, Owner};
+use csi_client::create;
 use futures::future::try_join_all;
 use lab::dev::{Appliance, Cluster};
 use lab::http::Connection;
@@ -17,7 +18,7 @@ use serde_json::{Value, json};
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_eventually_ok};
 use tests::kubernetes::{Kubelets, SimulatedApiServer, objects, watch_simulated};
-use tests::requests::{create, eventually, eventually_within};
+use tests::requests::{eventually, eventually_within};
 use tests::{Lab, SERVER_NAME, tls_channel, tools};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, ensure};
+use csi_client::create;
 use tests::Lab;
-use tests::requests::{MIB, create, retry};
+use tests::requests::{MIB, retry};
 
 const DOCS: &str = include_str!("../../docs/metrics.md");
 const SOURCES: [&str; 5] = [

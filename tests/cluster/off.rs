@@ -5,11 +5,12 @@
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use csi_client::{Csi, create};
 use lab::dev::Cluster;
+use tests::Lab;
 use tests::kubernetes::objects::{bound_claim, migrating_vm, node, node_out_of_service};
 use tests::kubernetes::{SimulatedApiServer, watch_simulated};
-use tests::requests::{MIB, create, eventually, eventually_within, publish, retry, unpublish, volume_id};
-use tests::{Csi, Lab};
+use tests::requests::{MIB, eventually, eventually_within, retry};
 use tonic::Code;
 
 use crate::sessions::wait_for_metric;
@@ -46,13 +47,13 @@ async fn attachments(lab: &Lab, node: &str) -> Result<usize> {
 async fn publish_all(csi: &Csi, server: &SimulatedApiServer) -> Result<Vec<String>> {
     let mut ids = Vec::new();
     for (name, nodes) in VOLUMES {
-        let id = volume_id(retry("create", || csi.create(create(name, MIB))).await?);
+        let id = retry("create", || csi.create(create(name, MIB))).await?.volume_id;
         server.put(bound_claim(&id, name));
         if let [source, target] = nodes {
             server.put(migrating_vm(&format!("vm-{name}"), source, target, &[name]));
         }
         for node in nodes {
-            retry("publish", || csi.publish(publish(&id, node))).await?;
+            retry("publish", || csi.publish(&id, node)).await?;
         }
         ids.push(id);
     }
@@ -108,17 +109,14 @@ async fn nodes_that_are_off_lose_their_attachments_and_silent_nodes_do_not() -> 
         .await?;
 
         let first = ids.first().context("no volumes")?;
-        let refused = csi
-            .publish(publish(first, TAINTED))
-            .await
-            .err()
-            .context("published again without an unpublish")?;
+        let refused =
+            csi.publish(first, TAINTED).await.err().context("published again without an unpublish")?;
         ensure!(refused.code() == Code::FailedPrecondition, "{refused}");
-        retry("unpublish", || csi.unpublish(unpublish(first, TAINTED))).await?;
+        retry("unpublish", || csi.unpublish(first, TAINTED)).await?;
         for name in [TAINTED, DELETED, SILENT] {
             lab.start_again(name).await?;
         }
-        retry("publish once more", || csi.publish(publish(first, TAINTED))).await.map(drop)
+        retry("publish once more", || csi.publish(first, TAINTED)).await.map(drop)
     })
     .await
 }

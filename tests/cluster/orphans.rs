@@ -8,11 +8,12 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use backend::{ApplianceConfig, DiskSpec, Fencing, RouterOs, Volumes};
+use csi_client::create;
 use serde_json::Value;
 use state_machine::{AppliancePath, ByteSize, Nqn, VolumeId, VolumeName};
 use tests::kubernetes::objects::bound_claim;
 use tests::kubernetes::{SimulatedApiServer, watch_simulated};
-use tests::requests::{MIB, create, eventually, retry};
+use tests::requests::{MIB, eventually, retry};
 use tests::{Lab, tools};
 use tokio::process::Command;
 use tonic::Code;

@@ -3,7 +3,8 @@
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use tests::requests::{MIB, create, publish, retry, volume_id};
+use csi_client::create;
+use tests::requests::{MIB, retry};
 use tests::{Lab, server, tools};
 
 const UNPACK: &str = r#"dpkg-deb --extract "$(../deploy/server/build-package "" "$0" "$1")" "$1""#;
@@ -26,10 +27,10 @@ async fn the_packaged_server_exports_a_migrating_volume_across_a_failover() -> R
     Lab::run_on(crate::linux::cluster().server_program(root.path().join("usr/bin/rds-csi")), async |lab| {
         let leader = lab.leader_name().await?;
         let csi = lab.csi(if leader == "controller-0" { "controller-1" } else { "controller-0" })?;
-        let volume = volume_id(retry("create", || csi.create(create("disk", MIB))).await?);
-        retry("publish", || csi.publish(publish(&volume, "node-a"))).await?;
+        let volume = retry("create", || csi.create(create("disk", MIB))).await?.volume_id;
+        retry("publish", || csi.publish(&volume, "node-a")).await?;
         lab.kill(&leader)?;
-        retry("publish", || csi.publish(publish(&volume, "node-b"))).await?;
+        retry("publish", || csi.publish(&volume, "node-b")).await?;
         ensure!(server::offered(lab)?.len() == 2);
         lab.start_again(&leader).await
     })

@@ -3,31 +3,24 @@
 use std::fs::File;
 
 use anyhow::{Result, ensure};
+use csi_client::{CreateOptions, Csi, create, of_snapshot, of_volume, read_only, rwx_block};
 use futures::{StreamExt, TryStreamExt, stream};
 use lab::dev::Server;
-use proto::csi::v1::volume_capability::access_mode::Mode;
-use proto::csi::v1::volume_capability::{AccessMode, AccessType, BlockVolume};
-use proto::csi::v1::{CreateVolumeRequest, VolumeCapability};
-use tests::copies::{of_snapshot, of_volume};
+use proto::csi::v1::CreateVolumeRequest;
+use tests::Lab;
 use tests::ctl::ctl_ok;
-use tests::requests::{MIB, create, delete, eventually, expand, retry};
-use tests::{Csi, Lab};
+use tests::requests::{MIB, created, eventually, expect_refused, retry};
 use tonic::Code;
 
 use crate::linux::cluster;
-use crate::several::{class, created, expect_refused, free_bytes, pool_of, roll_out, wait_for_pools};
+use crate::several::{free_bytes, pool_of, roll_out, wait_for_pools};
 
 const POOLS: [&str; 3] = ["a", "b", "c"];
 /// As the chart's provisioner has.
 const WORKERS: usize = 100;
 
 fn claim(name: &str, mebibytes: i64, pools: &str) -> CreateVolumeRequest {
-    CreateVolumeRequest { parameters: class("pools", pools), ..create(name, mebibytes * MIB) }
-}
-
-fn with(mut request: CreateVolumeRequest, key: &str, value: &str) -> CreateVolumeRequest {
-    request.parameters.insert(key.to_owned(), value.to_owned());
-    request
+    create(name, mebibytes * MIB).with_parameters(&[("pools", pools)])
 }
 
 async fn with_pools(mebibytes: u64, test: impl AsyncFnOnce(&mut Lab, Csi) -> Result<()>) -> Result<()> {
@@ -65,15 +58,13 @@ async fn a_refused_claim_gets_another_pool_or_the_reason_of_each() -> Result<()>
         let refused = csi.create(claim("huge", 101, "a,b")).await;
         let reasons = ["appliances.a", "b (room for 40", "c, default (not in the class)"];
         expect_refused(refused, Code::ResourceExhausted, &reasons)?;
-        let clone = CreateVolumeRequest {
-            volume_content_source: Some(of_volume(&golden)),
-            ..claim("clone", 60, "a,b")
-        };
+        let clone = claim("clone", 60, "a,b").with_source(of_volume(&golden));
         expect_refused(csi.create(clone).await, Code::ResourceExhausted, &["a (a copy stays in the pool"])?;
 
         // No figure shows that the roomier pool refuses this directory.
         std::os::unix::fs::symlink(lab.directory(), lab.named_server_config("a").directory.join("link"))?;
-        let placed = created(&csi, with(claim("second", 1, "a,b"), "volumePath", "/link")).await?;
+        let placed =
+            created(&csi, claim("second", 1, "a,b").with_parameters(&[("volumePath", "/link")])).await?;
         ensure!(pool_of(&placed) == "b");
         Ok(())
     })
@@ -83,19 +74,18 @@ async fn a_refused_claim_gets_another_pool_or_the_reason_of_each() -> Result<()>
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_only_restore_follows_its_source_into_a_full_and_closed_pool() -> Result<()> {
     with_pools(100, async |lab, csi| {
-        let source = created(&csi, with(claim("source", 100, "a"), "nvmeAddress", "127.0.0.9")).await?;
+        let source =
+            created(&csi, claim("source", 100, "a").with_parameters(&[("nvmeAddress", "127.0.0.9")])).await?;
         let close = |all: &mut toml::Table| {
             all["a"].as_table_mut().into_iter().for_each(|a| a.extend(toml::toml!(closed = true)))
         };
         roll_out(lab, &["controller-0".to_owned()], close).await?;
         let snapshot = retry("snapshot", || csi.snapshot("night", &source.volume_id)).await?.snapshot_id;
-        let restore = |name, pools| CreateVolumeRequest {
-            volume_content_source: Some(of_snapshot(&snapshot)),
-            volume_capabilities: vec![VolumeCapability {
-                access_mode: Some(AccessMode { mode: Mode::MultiNodeReaderOnly.into() }),
-                access_type: Some(AccessType::Block(BlockVolume {})),
-            }],
-            ..with(claim(name, 100, pools), "nvmePort", "4499")
+        let restore = |name, pools| {
+            claim(name, 100, pools)
+                .with_parameters(&[("nvmePort", "4499")])
+                .with_source(of_snapshot(&snapshot))
+                .with_capability(read_only(rwx_block()))
         };
         for (name, pools) in [("moved", "b"), ("unknown", "removed")] {
             let copy = created(&csi, restore(name, pools)).await?;
@@ -104,7 +94,7 @@ async fn a_read_only_restore_follows_its_source_into_a_full_and_closed_pool() ->
             }
         }
         let first = created(&csi, restore("moved", "b")).await?;
-        retry("delete", || csi.delete(delete(&source.volume_id))).await?;
+        retry("delete", || csi.delete(&source.volume_id)).await?;
         ensure!(created(&csi, restore("moved", "b")).await? == first);
         ensure!(pool_of(&created(&csi, restore("later", "b")).await?) == "a");
         Ok(())
@@ -115,14 +105,15 @@ async fn a_read_only_restore_follows_its_source_into_a_full_and_closed_pool() ->
 #[tokio::test(flavor = "multi_thread")]
 async fn a_preallocation_counts_once_and_holds_up_no_snapshot() -> Result<()> {
     with_pools(100, async |lab, csi| {
-        let thick = |name, mebibytes| with(claim(name, mebibytes, "a"), "preallocated", "true");
+        let thick =
+            |name, mebibytes| claim(name, mebibytes, "a").with_parameters(&[("preallocated", "true")]);
         let id = created(&csi, thick("old", 1)).await?.volume_id;
         // The server writes no piece without this lock.
         let pieces = File::open(lab.named_server_config("a").directory.join(".rds-csi/volumes"))?;
         pieces.lock()?;
         eventually("both are being written", async || {
             expect_refused(csi.create(thick("new", 40)).await, Code::Unavailable, &["preallocating"])?;
-            expect_refused(csi.expand(expand(&id, 10 * MIB)).await, Code::Unavailable, &["preallocating"])
+            expect_refused(csi.expand(&id, 10 * MIB).await, Code::Unavailable, &["preallocating"])
         })
         .await?;
         eventually("half of the pool is free", async || {

@@ -7,14 +7,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use csi_client::create;
 use lab::dev::{Cluster, STORAGE_SERVER};
 use lab::http;
-use proto::csi::v1::ListVolumesRequest;
 use proto::operator::v1::Finding;
 use tests::connected::ConnectedVolume;
-use tests::copies::Groups;
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
-use tests::requests::{MIB, create, delete, eventually, expand, publish, retry, unpublish};
+use tests::requests::{MIB, eventually, retry};
 use tests::server::{self, offered};
 use tests::{Lab, lose_everything, tools};
 
@@ -127,7 +126,7 @@ async fn second_cluster_needs_a_rebuild(lab: &mut Lab) -> Result<()> {
     reach_term(lab, term + 1).await?;
     let second = lab.status("controller-0").await?.cluster_id;
     expect_refused(lab, &[&pool, &first, &second]).await?;
-    let deleted = lab.csi("controller-0")?.delete(delete(&volume.id)).await;
+    let deleted = lab.csi("controller-0")?.delete(&volume.id).await;
     ensure!(deleted.is_err(), "a ledger with only a pending creation has confirmed a deletion");
     ensure!(expect_findings(lab, &["identity"]).await?.contains(&first));
     ensure!(rebuild(lab, "adopt").await?.contains(&first));
@@ -173,8 +172,7 @@ async fn an_empty_pool_is_not_accepted_in_place_of_the_real_one() -> Result<()> 
     Lab::run_on(cluster(), async |lab| {
         let csi = lab.csi("controller-0")?;
         let volume = ConnectedVolume::create(lab, &csi, "kept", NODE).await?;
-        let idle =
-            retry("create", || csi.create(create("idle", MIB))).await?.volume.context("none")?.volume_id;
+        let idle = retry("create", || csi.create(create("idle", MIB))).await?.volume_id;
         let (pool, other) = (pool_id(lab).await?, lab.directory().join("other"));
         let backup = lab.directory().join("ledger.backup").display().to_string();
         ctl_eventually_ok(lab, &["backup", &backup]).await?;
@@ -183,8 +181,8 @@ async fn an_empty_pool_is_not_accepted_in_place_of_the_real_one() -> Result<()> 
         on_server(lab, &["init"])?;
 
         expect_refused(lab, &[&pool, "keep the claims"]).await?;
-        ensure!(csi.delete(delete(&idle)).await.is_err(), "a volume was deleted in the wrong pool");
-        ensure!(csi.unpublish(unpublish(&volume.id, NODE)).await.is_err(), "the wrong pool confirmed a cut");
+        ensure!(csi.delete(&idle).await.is_err(), "a volume was deleted in the wrong pool");
+        ensure!(csi.unpublish(&volume.id, NODE).await.is_err(), "the wrong pool confirmed a cut");
         expect_findings(lab, &["identity"]).await?;
         let shown = ctl_ok(lab, &["volumes"]).await?;
         ensure!(shown.contains(&pool) && !shown.contains("delete the claim"), "{shown}");
@@ -198,7 +196,7 @@ async fn an_empty_pool_is_not_accepted_in_place_of_the_real_one() -> Result<()> 
         on_server(lab, &["restore"])?;
         ctl_eventually_ok(lab, &["restore", &backup]).await?;
         let csi = lab.csi("controller-0")?;
-        retry("delete", || csi.delete(delete(&idle))).await?;
+        retry("delete", || csi.delete(&idle)).await?;
         ensure!(pool_id(lab).await? == pool);
         Ok(())
     })
@@ -213,9 +211,9 @@ async fn a_restored_pool_never_serves_an_export_that_was_cut() -> Result<()> {
         let grown = ConnectedVolume::create(lab, &csi, "grown", NODE).await?;
         pool_id(lab).await?;
         let copy = back_up(lab)?;
-        retry("expand", || csi.expand(expand(&grown.id, 256 * MIB))).await?;
-        retry("unpublish", || csi.unpublish(unpublish(&moved.id, NODE))).await?;
-        retry("publish", || csi.publish(publish(&moved.id, "node-b"))).await?;
+        retry("expand", || csi.expand(&grown.id, 256 * MIB)).await?;
+        retry("unpublish", || csi.unpublish(&moved.id, NODE)).await?;
+        retry("publish", || csi.publish(&moved.id, "node-b")).await?;
         let snapshot = retry("snapshot", || csi.snapshot("lost", &grown.id)).await?.snapshot_id;
 
         for name in lab.controllers() {
@@ -234,8 +232,8 @@ async fn a_restored_pool_never_serves_an_export_that_was_cut() -> Result<()> {
         ensure!(fs::metadata(file_of(lab, &grown))?.len() == 256 << 20);
 
         let csi = lab.csi("controller-0")?;
-        retry("unpublish", || csi.unpublish(unpublish(&moved.id, "node-b"))).await?;
-        retry("publish", || csi.publish(publish(&moved.id, "node-b"))).await?;
+        retry("unpublish", || csi.unpublish(&moved.id, "node-b")).await?;
+        retry("publish", || csi.publish(&moved.id, "node-b")).await?;
         retry("delete", || csi.delete_snapshot(&snapshot)).await?;
         expect_findings(lab, &[]).await?;
         // The pool is current again, so a reboot needs no controller.
@@ -263,7 +261,7 @@ async fn a_stopped_server_and_a_lost_file_are_shown_everywhere() -> Result<()> {
 
         let (leader, remedy) = (lab.leader_name().await?, "systemctl restart rds-csi-exports");
         // The read waits until this replica has the findings.
-        lab.csi("controller-0")?.list(ListVolumesRequest::default()).await?;
+        lab.csi("controller-0")?.list().await?;
         let page = http::get(&page, "/status.json").await?.text();
         for shown in [ctl_ok(lab, &["status"]).await?, ctl_ok(lab, &["volumes"]).await?, page] {
             ensure!(shown.contains(remedy) && shown.contains("is missing"), "{shown}");
@@ -277,8 +275,8 @@ async fn a_stopped_server_and_a_lost_file_are_shown_everywhere() -> Result<()> {
         );
 
         on_server(lab, &["restore"])?;
-        retry("unpublish", || csi.unpublish(unpublish(&lost.id, NODE))).await?;
-        retry("delete", || csi.delete(delete(&lost.id))).await?;
+        retry("unpublish", || csi.unpublish(&lost.id, NODE)).await?;
+        retry("delete", || csi.delete(&lost.id)).await?;
         expect_findings(lab, &[]).await.map(drop)
     })
     .await
@@ -287,15 +285,13 @@ async fn a_stopped_server_and_a_lost_file_are_shown_everywhere() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_member_of_a_partly_deleted_group_is_shown() -> Result<()> {
     Lab::run_on(cluster(), async |lab| {
-        let (csi, groups) = (lab.csi("controller-0")?, Groups::new(lab, "controller-0")?);
+        let csi = lab.csi("controller-0")?;
         let mut volumes = Vec::new();
         for name in ["a", "b"] {
-            volumes.push(
-                retry("create", || csi.create(create(name, MIB))).await?.volume.context("none")?.volume_id,
-            );
+            volumes.push(retry("create", || csi.create(create(name, MIB))).await?.volume_id);
         }
         let all = [volumes[0].as_str(), volumes[1].as_str()];
-        let group = retry("create", || groups.create("g", &all)).await?;
+        let group = retry("create", || csi.snapshot_group("g", &all)).await?;
         let (id, deleted, lost) = (&group.group_snapshot_id, &group.snapshots[0], &group.snapshots[1]);
         retry("delete", || csi.delete_snapshot(&deleted.snapshot_id)).await?;
         let file = format!(".rds-csi/snapshots/{id}/{}.img", lost.source_volume_id);
@@ -316,7 +312,7 @@ async fn changes_by_hand_are_repaired() -> Result<()> {
             File::options().write(true).open(file_of(lab, &volume))?.set_len(mebibytes << 20)
         };
         grow(256)?;
-        retry("expand to less than the file", || csi.expand(expand(&volume.id, 128 * MIB))).await?;
+        retry("expand to less than the file", || csi.expand(&volume.id, 128 * MIB)).await?;
 
         // Another program clears the link, and a record is lost.
         let config = lab.server_config();

@@ -3,6 +3,7 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
+use csi_client::create;
 use lab::dev::STORAGE_SERVER;
 use proto::operator::v1::Problem;
 use proto::problem::Code;
@@ -10,7 +11,7 @@ use serde_json::Value;
 use tests::Lab;
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_ok};
-use tests::requests::{MIB, create, delete, eventually, retry, volume_id};
+use tests::requests::{MIB, eventually, retry};
 
 use crate::prometheus::Prometheus;
 
@@ -45,13 +46,13 @@ async fn play_faults(lab: &mut Lab, prometheus: Option<&Prometheus>) -> Result<(
     ConnectedVolume::requested(lab, &csi, create("used", MIB), "node-a").await?;
     expect(lab, prometheus, &[]).await?;
 
-    let large = volume_id(retry("create", || csi.create(create("large", 1_000 * MIB))).await?);
+    let large = retry("create", || csi.create(create("large", 1_000 * MIB))).await?.volume_id;
     lab.kill("node-a")?;
     expect(lab, prometheus, &[(Code::PoolFull, "RdsCsiPoolFull"), (Code::NodeSilent, "RdsCsiNodeSilent")])
         .await?;
     ensure!(ctl_ok(lab, &["pools"]).await?.contains("FULL"));
     ensure!(ctl_ok(lab, &["nodes"]).await?.contains("does not report"));
-    retry("delete", || csi.delete(delete(&large))).await?;
+    retry("delete", || csi.delete(&large)).await?;
     lab.start_again("node-a").await?;
 
     lab.kill(STORAGE_SERVER)?;

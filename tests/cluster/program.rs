@@ -5,9 +5,10 @@ use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use csi_client::create;
 use lab::dev::Cluster;
 use serde::Deserialize;
-use tests::requests::{MIB, create, eventually, publish, retry, volume_id};
+use tests::requests::{MIB, eventually, retry};
 use tests::{Lab, tools};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
@@ -217,8 +218,8 @@ async fn all_volumes_are_force_detached_from_a_node_that_is_off() -> Result<()> 
     Lab::run(async |lab| {
         let csi = lab.csi(&lab.follower_name().await?)?;
         for name in ["one", "two"] {
-            let id = volume_id(retry("create", || csi.create(create(name, MIB))).await?);
-            retry("publish", || csi.publish(publish(&id, "node-a"))).await?;
+            let id = retry("create", || csi.create(create(name, MIB))).await?.volume_id;
+            retry("publish", || csi.publish(&id, "node-a")).await?;
         }
         let access = lab.operator_access().display().to_string();
         let arguments = ["ctl", "detach", "--all", "node-a", "--node-is-off", "--yes", "--config", &access];

@@ -5,12 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use commands::certificates::{Authority, Owner};
-use proto::csi::v1::{ControllerGetVolumeRequest, ListVolumesRequest, ProbeRequest};
+use csi_client::{create, with_timeout};
 use proto::node::v1::node_gateway_client::NodeGatewayClient;
 use proto::node::v1::{AttachmentPhase, DescribeVolumesRequest};
-use tests::requests::{
-    MIB, create, delete, expect_unavailable_in_time, publish, retry, unpublish, volume_id, with_timeout,
-};
+use tests::requests::{MIB, expect_unavailable_in_time, retry};
 use tests::{Lab, tls_channel};
 
 /// Deadline of each call.
@@ -22,8 +20,8 @@ async fn without_a_quorum_calls_fail_within_their_deadline() -> Result<()> {
         let limit = Duration::from_millis(LIMIT_MS);
         let survivor = lab.follower_name().await?;
         let csi = lab.csi(&survivor)?;
-        let id = volume_id(retry("create", || csi.create(create("kept", MIB))).await?);
-        retry("publish", || csi.publish(publish(&id, "node-a"))).await?;
+        let id = retry("create", || csi.create(create("kept", MIB))).await?.volume_id;
+        retry("publish", || csi.publish(&id, "node-a")).await?;
         let authority = Authority::open_or_create(&lab.certificates())?;
         let files = authority.files(&Owner::Node("node-a".to_owned()), "node-a")?;
         let channel = tls_channel(&lab.address(&survivor)?, &authority.certificate(), Some(&files))?;
@@ -44,28 +42,25 @@ async fn without_a_quorum_calls_fail_within_their_deadline() -> Result<()> {
         for name in &others {
             lab.kill(name)?;
         }
-        let get = ControllerGetVolumeRequest { volume_id: id.clone() };
+        let hurried = csi.within(limit);
         tokio::try_join!(
-            expect_unavailable_in_time("create", || csi.create(with_timeout(limit, create("new", MIB)))),
-            expect_unavailable_in_time("delete", || csi.delete(with_timeout(limit, delete(&id)))),
-            expect_unavailable_in_time("publish", || csi
-                .publish(with_timeout(limit, publish(&id, "node-b")))),
-            expect_unavailable_in_time("unpublish", || csi
-                .unpublish(with_timeout(limit, unpublish(&id, "node-a")))),
-            expect_unavailable_in_time("get", || csi.get(with_timeout(limit, get.clone()))),
-            expect_unavailable_in_time("list", || csi
-                .list(with_timeout(limit, ListVolumesRequest::default()))),
+            expect_unavailable_in_time("create", || hurried.create(create("new", MIB))),
+            expect_unavailable_in_time("delete", || hurried.delete(&id)),
+            expect_unavailable_in_time("publish", || hurried.publish(&id, "node-b")),
+            expect_unavailable_in_time("unpublish", || hurried.unpublish(&id, "node-a")),
+            expect_unavailable_in_time("get", || hurried.get(&id)),
+            expect_unavailable_in_time("list", || hurried.list()),
             expect_unavailable_in_time("describe", || {
                 let (mut gateway, request) = (gateway.clone(), with_timeout(limit, describe.clone()));
                 async move { gateway.describe_volumes(request).await }
             }),
         )?;
-        csi.probe(with_timeout(limit, ProbeRequest {})).await?;
+        hurried.probe().await?;
 
         for name in &others {
             lab.start_again(name).await?;
         }
-        let kept = retry("get", || csi.get(ControllerGetVolumeRequest { volume_id: id.clone() })).await?;
+        let kept = retry("get", || csi.get(&id)).await?;
         let nodes = kept.status.map(|status| status.published_node_ids).unwrap_or_default();
         ensure!(nodes == ["node-a"], "published to {nodes:?}: a failed call took effect");
         Ok(())

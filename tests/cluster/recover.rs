@@ -6,12 +6,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use lab::dev::requests::Context as CsiContext;
-use proto::csi::v1::ControllerGetVolumeRequest;
+use csi_client::Context as CsiContext;
+use csi_client::create;
 use serde_json::{Value, json};
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
-use tests::requests::{MIB, create, delete, eventually, publish, retry, unpublish};
+use tests::requests::{MIB, eventually, retry};
 use tests::{Lab, lose_everything, server};
 
 pub(crate) const DRIVER: &str = "rds.csi.srvlab.io";
@@ -54,7 +54,7 @@ async fn a_backup_restores_the_ledger_and_the_attachments() -> Result<()> {
     Lab::run(async |lab| {
         let csi = lab.csi("controller-1")?;
         let volume = ConnectedVolume::create(lab, &csi, "kept", NODE).await?;
-        let idle = retry("create", || csi.create(create("idle", MIB))).await?.volume.context("no volume")?;
+        let idle = retry("create", || csi.create(create("idle", MIB))).await?;
         let before = holders(lab, &volume.id).await?;
         let file = path(lab, "ledger.backup");
         ctl_ok(lab, &["backup", text(&file)?]).await?;
@@ -88,10 +88,10 @@ async fn a_backup_restores_the_ledger_and_the_attachments() -> Result<()> {
         // The appliance still has the fence of the lost cluster, which must not block the new one.
         expect_taken_over(lab).await?;
         retry("create", || csi.create(create("new", MIB))).await?;
-        retry("unpublish", || csi.unpublish(unpublish(&volume.id, NODE))).await?;
+        retry("unpublish", || csi.unpublish(&volume.id, NODE)).await?;
         ensure!(!volume.is_connected(lab), "still connected after an acknowledged unpublish");
-        retry("delete", || csi.delete(delete(&volume.id))).await?;
-        retry("delete", || csi.delete(delete(&idle.volume_id))).await?;
+        retry("delete", || csi.delete(&volume.id)).await?;
+        retry("delete", || csi.delete(&idle.volume_id)).await?;
         lab.settle().await
     })
     .await
@@ -156,8 +156,8 @@ async fn a_lost_ledger_is_rebuilt_with_the_nodes_reports() -> Result<()> {
         // Kubernetes would take a success for a proof.
         let appliance = lab.appliance()?;
         eventually("the empty ledger refuses", async || {
-            let deleted = csi.delete(delete(&attached.id)).await.map(drop);
-            for result in [deleted, csi.unpublish(unpublish(&attached.id, NODE)).await.map(drop)] {
+            let deleted = csi.delete(&attached.id).await.map(drop);
+            for result in [deleted, csi.unpublish(&attached.id, NODE).await.map(drop)] {
                 ensure!(
                     result.as_ref().is_err_and(|status| status.message().contains("the ledger is empty")),
                     "{result:?}"
@@ -166,7 +166,8 @@ async fn a_lost_ledger_is_rebuilt_with_the_nodes_reports() -> Result<()> {
             Ok(())
         })
         .await?;
-        retry("delete", || csi.delete(delete(&id(1)))).await?;
+        let first = id(1);
+        retry("delete", || csi.delete(&first)).await?;
         ensure!(lab.appliance()? == appliance, "a volume that is not in the ledger was changed");
 
         let path_of =
@@ -204,9 +205,9 @@ async fn a_lost_ledger_is_rebuilt_with_the_nodes_reports() -> Result<()> {
         ensure!(attached.is_connected(lab) && unlisted.is_connected(lab), "a volume was disconnected");
         attached.stage(lab).await?;
         for volume in [&attached, &unlisted] {
-            retry("unpublish", || csi.unpublish(unpublish(&volume.id, NODE))).await?;
+            retry("unpublish", || csi.unpublish(&volume.id, NODE)).await?;
             ensure!(!volume.is_connected(lab), "still connected after an acknowledged unpublish");
-            retry("delete", || csi.delete(delete(&volume.id))).await?;
+            retry("delete", || csi.delete(&volume.id)).await?;
         }
         lab.settle().await
     })
@@ -238,10 +239,9 @@ async fn a_ledger_is_restored_and_rebuilt_on_a_linux_server() -> Result<()> {
         .await?;
         ensure!(server::offered(lab)?.len() == 2, "an export in use was changed");
         for mut volume in [in_backup, later] {
-            volume.published =
-                retry("publish", || csi.publish(publish(&volume.id, NODE))).await?.publish_context;
+            volume.published = retry("publish", || csi.publish(&volume.id, NODE)).await?;
             volume.stage(lab).await?;
-            retry("unpublish", || csi.unpublish(unpublish(&volume.id, NODE))).await?;
+            retry("unpublish", || csi.unpublish(&volume.id, NODE)).await?;
         }
         ensure!(server::offered(lab)?.is_empty(), "an export outlasts its attachment");
         Ok(())
@@ -275,7 +275,7 @@ fn id(number: u32) -> String {
 async fn volumes_of_the_go_driver_are_imported_only_if_appliance_and_kubernetes_agree() -> Result<()> {
     Lab::run(async |lab| {
         let csi = lab.csi("controller-1")?;
-        let own = retry("create", || csi.create(create("own", MIB))).await?.volume.context("no volume")?;
+        let own = retry("create", || csi.create(create("own", MIB))).await?;
         let directory = own.volume_context.get("volumePath").context("no volumePath")?.clone();
         let file_of = |id: &str| format!("{directory}/{id}.img");
         let disk = |number: u32, size: i64| (id(number), size, file_of(&id(number)));
@@ -328,19 +328,22 @@ async fn volumes_of_the_go_driver_are_imported_only_if_appliance_and_kubernetes_
         }
         ensure!(lab.appliance()? == before, "the import changed the appliance");
         ensure!(lab.ledger().await?.len() == 3, "{:?}", lab.ledger().await?);
-        let holders: Vec<String> = holders(lab, &id(1)).await?.into_iter().map(|(node, ..)| node).collect();
+        let migrating = id(1);
+        let mounted = id(2);
+        let holders: Vec<String> =
+            holders(lab, &migrating).await?.into_iter().map(|(node, ..)| node).collect();
         ensure!(holders == ["node-a", "node-b"], "{holders:?}");
-        let found = retry("get", || csi.get(ControllerGetVolumeRequest { volume_id: id(1) })).await?;
+        let found = retry("get", || csi.get(&migrating)).await?;
         let published = found.status.unwrap_or_default().published_node_ids;
         // The external-attacher publishes again only if the node is not listed here.
         ensure!(published.is_empty(), "listed as published: {published:?}");
-        let again = retry("publish again", || csi.publish(publish(&id(1), "node-a"))).await?;
-        ensure!(again.publish_context.contains_key("generation"), "{again:?}");
-        retry("publish", || csi.publish(publish(&id(2), NODE))).await?;
+        let again = retry("publish again", || csi.publish(&migrating, "node-a")).await?;
+        ensure!(again.contains_key("generation"), "{again:?}");
+        retry("publish", || csi.publish(&mounted, NODE)).await?;
         for node in ["node-b", "node-a"] {
-            retry("unpublish", || csi.unpublish(unpublish(&id(1), node))).await?;
+            retry("unpublish", || csi.unpublish(&migrating, node)).await?;
         }
-        retry("delete", || csi.delete(delete(&id(1)))).await?;
+        retry("delete", || csi.delete(&migrating)).await?;
         Ok(())
     })
     .await

@@ -4,12 +4,13 @@
 use std::fs;
 
 use anyhow::{Context, Result, bail, ensure};
+use csi_client::create;
 use lab::dev::STORAGE_SERVER;
 use rustix::fs::{CWD, Mode, OFlags, mkfifoat, open};
 use serde_json::json;
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
-use tests::requests::{MIB, create, delete, eventually, publish, retry, unpublish};
+use tests::requests::{MIB, eventually, retry};
 use tests::server::{self, offered};
 use tests::{Lab, lose_everything};
 
@@ -108,7 +109,7 @@ async fn decides_nothing_until_repeated(
         Ok(())
     })
     .await?;
-    ensure!(csi.unpublish(unpublish(&volume.id, NODE)).await.is_err() && offered(lab)?.is_empty());
+    ensure!(csi.unpublish(&volume.id, NODE).await.is_err() && offered(lab)?.is_empty());
 
     eventually("the export is offered again", async || {
         if holders(lab, &volume.id).await.is_err() {
@@ -155,13 +156,12 @@ async fn a_rebuild_imports_and_drops_what_has_changed_since_the_backup() -> Resu
         let backup = file(lab, "ledger.backup");
         ctl_ok(lab, &["backup", &backup]).await?;
         for volume in [&moved, &deleted] {
-            retry("unpublish", || csi.unpublish(unpublish(&volume.id, NODE))).await?;
+            retry("unpublish", || csi.unpublish(&volume.id, NODE)).await?;
         }
-        retry("delete", || csi.delete(delete(&deleted.id))).await?;
+        retry("delete", || csi.delete(&deleted.id)).await?;
         retry("delete", || csi.delete_snapshot(&snapshot)).await?;
         moved.node = "node-b".to_owned();
-        moved.published =
-            retry("publish", || csi.publish(publish(&moved.id, &moved.node))).await?.publish_context;
+        moved.published = retry("publish", || csi.publish(&moved.id, &moved.node)).await?;
         moved.stage(lab).await?;
 
         lose_ledger_and_machine(lab).await?;
@@ -186,7 +186,7 @@ async fn a_rebuild_imports_and_drops_what_has_changed_since_the_backup() -> Resu
         expect_findings(lab, &[]).await?;
         ensure!(offered(lab)? == [moved.published["nvme_nqn"].as_str()] && moved.is_connected(lab));
         let copy = back_up(lab)?;
-        retry("unpublish", || csi.unpublish(unpublish(&moved.id, &moved.node))).await?;
+        retry("unpublish", || csi.unpublish(&moved.id, &moved.node)).await?;
         ensure!(export_count(lab).await? == 0);
 
         swap_pool(lab, &copy)?;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use axum::body::Body;
 use commands::certificates::{Authority, CertificateFiles, Owner};
+use csi_client::with_timeout;
 use futures::StreamExt;
 use proto::leader::v1::SightsRequest;
 use proto::leader::v1::leader_client::LeaderClient;
@@ -32,7 +33,7 @@ use proto::peer::v1::{
 };
 use tests::kubernetes::objects::reviewed;
 use tests::kubernetes::{SimulatedApiServer, watch_simulated};
-use tests::requests::{eventually, with_timeout};
+use tests::requests::eventually;
 use tests::{Lab, tls_channel};
 use tonic::codegen::Service;
 use tonic::service::Interceptor;

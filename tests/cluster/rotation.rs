@@ -6,9 +6,10 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use commands::certificates::{Authority, Owner};
+use csi_client::create;
 use proto::operator::v1::StatusRequest;
 use proto::operator::v1::operator_client::OperatorClient;
-use tests::requests::{MIB, create, eventually, publish, retry, unpublish, volume_id};
+use tests::requests::{MIB, eventually, retry};
 use tests::{Lab, tls_channel};
 
 use crate::sessions::wait_for_metric;
@@ -45,7 +46,7 @@ fn replace(made: &Path, used: &Path) -> Result<()> {
 async fn an_authority_is_replaced_in_a_running_cluster() -> Result<()> {
     Lab::run(async |lab| {
         let csi = lab.csi(&lab.follower_name().await?)?;
-        let id = volume_id(retry("create", || csi.create(create("rotated", MIB))).await?);
+        let id = retry("create", || csi.create(create("rotated", MIB))).await?.volume_id;
         let used = lab.certificates();
         let old = Authority::open_or_create(&used)?;
         let old_ca = fs::read_to_string(old.certificate())?;
@@ -92,7 +93,7 @@ async fn an_authority_is_replaced_in_a_running_cluster() -> Result<()> {
             let answer = operator.status(StatusRequest::default()).await;
             ensure!(answer.is_err(), "{name} still answers on a connection with an old certificate");
         }
-        retry("publish", || csi.publish(publish(&id, "node-a"))).await?;
+        retry("publish", || csi.publish(&id, "node-a")).await?;
         // A change of leader forces new connections between replicas, and from the nodes to the next leader.
         let leader = lab.leader_name().await?;
         lab.kill(&leader)?;
@@ -100,7 +101,7 @@ async fn an_authority_is_replaced_in_a_running_cluster() -> Result<()> {
         for node in lab.nodes() {
             wait_for_metric(lab, &node, "rds_csi_node_session_connected 1").await?;
         }
-        retry("unpublish", || csi.unpublish(unpublish(&id, "node-a"))).await?;
+        retry("unpublish", || csi.unpublish(&id, "node-a")).await?;
         let metrics = lab.metrics(&leader).await?;
         for role in ["replica", "ca"] {
             let line = format!("rds_csi_certificate_expiry_timestamp_seconds{{role=\"{role}\"}} ");

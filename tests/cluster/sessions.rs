@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use commands::certificates::{Authority, Owner};
-use lab::dev::requests::{Context as CsiContext, publish, stage, with_timeout};
+use csi_client::{Csi, Volume, create, rwx_block};
 use proto::node::v1::NodeReport;
 use proto::node::v1::node_gateway_client::NodeGatewayClient;
-use tests::requests::{MIB, create, delete, eventually, expect_unavailable, retry, unpublish};
-use tests::{Csi, Lab, tls_channel};
+use tests::requests::{MIB, created, eventually, expect_unavailable, retry};
+use tests::{Lab, tls_channel};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
@@ -22,30 +22,15 @@ const HOLDER: &str = "4711 (qemu-kvm)";
 
 const NODE_MS: u64 = 10_000;
 
-/// A volume and its volume context.
-pub(crate) struct Volume {
-    pub(crate) id: String,
-    context: CsiContext,
-}
-
 pub(crate) async fn volume(csi: &Csi, name: &str) -> Result<Volume> {
-    let made = retry("create", || csi.create(create(name, MIB))).await?.volume.context("no volume")?;
-    Ok(Volume { id: made.volume_id, context: made.volume_context })
+    Ok(Volume::new(created(csi, create(name, MIB)).await?, rwx_block()))
 }
 
 /// Publishes the volume to the node and stages it there.
 pub(crate) async fn connect(lab: &Lab, csi: &Csi, volume: &Volume) -> Result<()> {
-    let request = || publish(&volume.id, NODE, &volume.context);
-    let published = retry("publish", || csi.publish(request())).await?.publish_context;
-    let staging = lab.state_directory(NODE).join("kubelet").join(&volume.id);
-    fs::create_dir_all(&staging)?;
-    let node = lab.csi_node(NODE)?;
-    let limit = Duration::from_millis(NODE_MS);
-    retry("stage", || {
-        let (mut node, request) = (node.clone(), stage(&volume.id, &staging, &published, &volume.context));
-        async move { node.node_stage_volume(with_timeout(limit, request)).await }
-    })
-    .await?;
+    let published = retry("publish", || csi.publish_with(volume, NODE)).await?;
+    let kubelet = lab.kubelet(NODE, volume)?;
+    retry("stage", || kubelet.stage(&published)).await?;
     ensure!(is_connected(lab, volume), "staged, but not connected");
     Ok(())
 }
@@ -107,16 +92,16 @@ async fn an_unpublish_names_the_holder_and_does_not_need_an_unstage() -> Result<
         wait_for_metric(lab, &lab.follower_name().await?, "rds_csi_sessions_active 0").await?;
 
         hold(lab, &volume)?;
-        expect_held(csi.unpublish(unpublish(&volume.id, NODE)).await)?;
-        expect_held(csi.unpublish(unpublish(&volume.id, "")).await)?;
+        expect_held(csi.unpublish(&volume.id, NODE).await)?;
+        expect_held(csi.unpublish(&volume.id, "").await)?;
         ensure!(phase(lab, &volume).await? == "Granted", "a refused unpublish revoked the attachment");
         ensure!(is_connected(lab, &volume), "a volume in use was disconnected");
 
         release(lab, &volume)?;
-        csi.unpublish(unpublish(&volume.id, NODE)).await.context("the volume is not in use")?;
+        csi.unpublish(&volume.id, NODE).await.context("the volume is not in use")?;
         ensure!(!is_connected(lab, &volume), "still connected after an acknowledged unpublish");
         ensure!(phase(lab, &volume).await?.is_empty(), "still attached after an acknowledged unpublish");
-        csi.delete(delete(&volume.id)).await.context("delete immediately after the unpublish")?;
+        csi.delete(&volume.id).await.context("delete immediately after the unpublish")?;
         Ok(())
     })
     .await
@@ -130,7 +115,7 @@ async fn an_unpublish_waits_for_an_unreachable_node() -> Result<()> {
         connect(lab, &csi, &volume).await?;
         wait_for_session(lab).await?;
         lab.kill(NODE)?;
-        expect_unavailable("unpublish", csi.unpublish(unpublish(&volume.id, NODE)).await)?;
+        expect_unavailable("unpublish", csi.unpublish(&volume.id, NODE).await)?;
         ensure!(phase(lab, &volume).await? == "Revoking", "the revocation was not recorded");
         ensure!(is_connected(lab, &volume), "disconnected although the plugin is down");
 
@@ -139,10 +124,10 @@ async fn an_unpublish_waits_for_an_unreachable_node() -> Result<()> {
         hold(lab, &volume)?;
         lab.start_again(NODE).await?;
         wait_for_session(lab).await?;
-        expect_held(csi.unpublish(unpublish(&volume.id, NODE)).await)?;
+        expect_held(csi.unpublish(&volume.id, NODE).await)?;
         ensure!(is_connected(lab, &volume), "a volume in use was disconnected");
         release(lab, &volume)?;
-        csi.unpublish(unpublish(&volume.id, NODE)).await.context("the volume is not in use")?;
+        csi.unpublish(&volume.id, NODE).await.context("the volume is not in use")?;
         ensure!(!is_connected(lab, &volume), "still connected after an acknowledged unpublish");
         Ok(())
     })
@@ -158,12 +143,12 @@ async fn the_next_leader_continues_an_unpublish() -> Result<()> {
         connect(lab, &csi, &volume).await?;
         wait_for_session(lab).await?;
         hold(lab, &volume)?;
-        expect_held(csi.unpublish(unpublish(&volume.id, NODE)).await)?;
+        expect_held(csi.unpublish(&volume.id, NODE).await)?;
 
         lab.kill(&leader)?;
         // The next leader learns of the holder from the node's first report.
         eventually("the refusal names the holder", async || {
-            expect_held(csi.unpublish(unpublish(&volume.id, NODE)).await)
+            expect_held(csi.unpublish(&volume.id, NODE).await)
         })
         .await?;
         ensure!(is_connected(lab, &volume), "a volume in use was disconnected");
@@ -173,7 +158,7 @@ async fn the_next_leader_continues_an_unpublish() -> Result<()> {
         release(lab, &volume)?;
         let call = {
             let (csi, id) = (csi.clone(), volume.id.clone());
-            tokio::spawn(async move { csi.unpublish(unpublish(&id, NODE)).await })
+            tokio::spawn(async move { csi.unpublish(&id, NODE).await })
         };
         let leader = lab.leader_name().await?;
         lab.kill(&leader)?;
@@ -181,7 +166,7 @@ async fn the_next_leader_continues_an_unpublish() -> Result<()> {
         let _ = call.await?;
         eventually("the volume is detached", async || {
             let csi = lab.csi(&lab.leader_name().await?)?;
-            csi.unpublish(unpublish(&volume.id, NODE)).await.context("not detached yet").map(drop)
+            csi.unpublish(&volume.id, NODE).await.context("not detached yet").map(drop)
         })
         .await?;
         ensure!(!is_connected(lab, &volume), "still connected after an acknowledged unpublish");
@@ -208,7 +193,7 @@ async fn a_volume_with_an_unknown_connection_is_not_deleted() -> Result<()> {
             Ok(())
         })
         .await?;
-        let refused = csi.delete(delete(&volume.id)).await;
+        let refused = csi.delete(&volume.id).await;
         let names =
             |status: &Status| status.code() == Code::FailedPrecondition && status.message().contains(NODE);
         ensure!(refused.as_ref().is_err_and(names), "deleted while it was connected: {refused:?}");
@@ -221,8 +206,7 @@ async fn a_volume_with_an_unknown_connection_is_not_deleted() -> Result<()> {
         })
         .await?;
         // The leader needs the node's next report.
-        eventually("the volume is deleted", async || csi.delete(delete(&volume.id)).await.context("refused"))
-            .await?;
+        eventually("the volume is deleted", async || csi.delete(&volume.id).await.context("refused")).await?;
         Ok(())
     })
     .await

@@ -1,10 +1,10 @@
 //! Several appliances in one cluster. The Linux servers are the real program, with a simulated NVMe target; RouterOS is simulated.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 use std::fs;
 
 use anyhow::{Context, Result, bail, ensure};
+use csi_client::{CreateOptions, Csi, context, create, of_snapshot, of_volume};
 use futures::future::{join_all, try_join_all};
 use lab::dev::{Cluster, Server};
 use proto::csi::v1::{
@@ -12,12 +12,11 @@ use proto::csi::v1::{
 };
 use serde_json::{Value, json};
 use tests::connected::ConnectedVolume;
-use tests::copies::{Groups, of_snapshot, of_volume};
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
 use tests::kubernetes::{Kubelets, objects};
-use tests::requests::{MIB, create, delete, eventually, publish, retry, unpublish};
-use tests::{Csi, Lab, lose_everything, server};
-use tonic::{Code, Status};
+use tests::requests::{MIB, created, eventually, expect_refused, retry};
+use tests::{Lab, lose_everything, server};
+use tonic::Code;
 
 use crate::linux::cluster;
 use crate::recover::DRIVER;
@@ -25,34 +24,20 @@ use crate::recover::DRIVER;
 const NODE: &str = "node-a";
 const ZONE: &str = "topology.kubernetes.io/zone";
 
-pub(crate) fn class(key: &str, value: &str) -> BTreeMap<String, String> {
-    [(key.to_owned(), value.to_owned())].into()
-}
-
 pub(crate) fn in_pools(name: &str, pools: &str) -> CreateVolumeRequest {
-    CreateVolumeRequest { parameters: class("pools", pools), ..create(name, MIB) }
+    create(name, MIB).with_parameters(&[("pools", pools)])
 }
 
 fn zone(name: &str) -> Topology {
-    Topology { segments: class(ZONE, name) }
-}
-
-pub(crate) async fn created(csi: &Csi, request: CreateVolumeRequest) -> Result<Volume> {
-    retry("create", || csi.create(request.clone())).await?.volume.context("no volume")
+    Topology { segments: context(&[(ZONE, name)]) }
 }
 
 pub(crate) fn pool_of(volume: &Volume) -> &str {
     volume.volume_context.get("pool").map_or("default", String::as_str)
 }
 
-pub(crate) fn expect_refused<T: Debug>(answer: Result<T, Status>, code: Code, words: &[&str]) -> Result<()> {
-    let Err(status) = &answer else { bail!("expected {code:?}, got {answer:?}") };
-    ensure!(status.code() == code && words.iter().all(|word| status.message().contains(word)), "{status:?}");
-    Ok(())
-}
-
 pub(crate) async fn free_bytes(csi: &Csi, pools: &str) -> Result<i64> {
-    let request = GetCapacityRequest { parameters: class("pools", pools), ..Default::default() };
+    let request = GetCapacityRequest { parameters: context(&[("pools", pools)]), ..Default::default() };
     Ok(csi.capacity(request).await?.available_capacity)
 }
 
@@ -113,10 +98,7 @@ async fn a_volume_goes_to_the_roomiest_pool_of_its_class_that_its_node_reaches()
     Lab::run_on(builder, async |lab| {
         let csi = lab.csi(&lab.follower_name().await?)?;
         wait_for_pools(&csi, &["default", "small", "large"]).await?;
-        let flash = |name| CreateVolumeRequest {
-            parameters: class("poolSelector", "disk=flash"),
-            ..create(name, 200 * MIB)
-        };
+        let flash = |name| create(name, 200 * MIB).with_parameters(&[("poolSelector", "disk=flash")]);
         let mut pools = Vec::new();
         for name in ["first", "second", "third", "first"] {
             pools.push(pool_of(&created(&csi, flash(name)).await?).to_owned());
@@ -153,9 +135,7 @@ async fn a_volume_goes_to_the_roomiest_pool_of_its_class_that_its_node_reaches()
         for (key, value, problem) in
             [("pools", "small,huge", "no pool huge"), ("poolSelector", "disk=tape", "no pool has")]
         {
-            let refused = csi
-                .create(CreateVolumeRequest { parameters: class(key, value), ..create("refused", MIB) })
-                .await;
+            let refused = csi.create(create("refused", MIB).with_parameters(&[(key, value)])).await;
             expect_refused(
                 refused,
                 Code::InvalidArgument,
@@ -184,14 +164,13 @@ async fn a_server_that_hangs_holds_up_only_its_own_volumes() -> Result<()> {
         let names = Vec::from_iter((0..20).map(|number| format!("stuck-{number}")));
         let stuck = try_join_all(names.iter().map(|name| created(&csi, in_pools(name, "slow")))).await?;
         let hang = server::lock(&lab.named_server_config("slow").directory)?;
-        let publishes =
-            async { join_all(stuck.iter().map(|one| csi.publish(publish(&one.volume_id, NODE)))).await };
+        let publishes = async { join_all(stuck.iter().map(|one| csi.publish(&one.volume_id, NODE))).await };
 
         // None of these calls is repeated, and they end before any of the others does.
         let on_the_other = async {
-            let id = csi.create(create("healthy", MIB)).await?.volume.context("no volume")?.volume_id;
-            csi.publish(publish(&id, NODE)).await?;
-            csi.unpublish(unpublish(&id, NODE)).await?;
+            let id = csi.create(create("healthy", MIB)).await?.volume_id;
+            csi.publish(&id, NODE).await?;
+            csi.unpublish(&id, NODE).await?;
             free_bytes(&csi, "default,slow").await?;
             anyhow::Ok(id)
         };
@@ -206,11 +185,11 @@ async fn a_server_that_hangs_holds_up_only_its_own_volumes() -> Result<()> {
         lab.kill(&leader)?;
         lab.start_again(&leader).await?;
         let csi = lab.csi(&leader)?;
-        retry("publish", || csi.publish(publish(&healthy, NODE))).await?;
+        retry("publish", || csi.publish(&healthy, NODE)).await?;
         ensure!(pool_of(&created(&csi, in_pools("either", "default,slow")).await?) == "default");
 
         drop(hang);
-        try_join_all(stuck.iter().map(|one| retry("publish", || csi.publish(publish(&one.volume_id, NODE)))))
+        try_join_all(stuck.iter().map(|one| retry("publish", || csi.publish(&one.volume_id, NODE))))
             .await
             .map(drop)
     })
@@ -231,13 +210,11 @@ async fn each_kind_keeps_its_own_rules_on_one_node() -> Result<()> {
 
         lab.suspend(NODE)?;
         let not_cut = tokio::spawn({
-            let (csi, request) = (csi.clone(), unpublish(&shared.id, NODE));
-            async move { csi.unpublish(request).await }
+            let csi = csi.clone();
+            let id = shared.id.clone();
+            async move { csi.unpublish(&id, NODE).await }
         });
-        eventually("the server cuts its export", async || {
-            Ok(csi.unpublish(unpublish(&own.id, NODE)).await?)
-        })
-        .await?;
+        eventually("the server cuts its export", async || Ok(csi.unpublish(&own.id, NODE).await?)).await?;
         ensure!(not_cut.await?.is_err(), "RouterOS cannot cut, so a silent node keeps its volume");
         let attached = lab.ledger().await?.into_iter().filter(|volume| !volume.attachments.is_empty());
         ensure!(attached.map(|volume| volume.id).eq([shared.id]));
@@ -250,21 +227,18 @@ async fn each_kind_keeps_its_own_rules_on_one_node() -> Result<()> {
 async fn copies_stay_in_their_pool() -> Result<()> {
     let small = Server { capacity_bytes: Some(1 << 30), ..Server::named("small") };
     Lab::run_on(cluster().controllers(1).nodes(0).server(small), async |lab| {
-        let (csi, groups) = (lab.csi("controller-0")?, Groups::new(lab, "controller-0")?);
+        let csi = lab.csi("controller-0")?;
         let source = created(&csi, in_pools("source", "small")).await?.volume_id;
         let other = created(&csi, create("other", MIB)).await?.volume_id;
         let snapshot = retry("snapshot", || csi.snapshot("one", &source)).await?.snapshot_id;
         for (name, content) in [("clone", of_volume(&source)), ("restored", of_snapshot(&snapshot))] {
-            let copy = |pools| CreateVolumeRequest {
-                volume_content_source: Some(content.clone()),
-                ..in_pools(name, pools)
-            };
+            let copy = |pools| in_pools(name, pools).with_source(content.clone());
             let words = ["volume_content_source", "is in the pool small", "strategy `copy`"];
             expect_refused(csi.create(copy("default")).await, Code::InvalidArgument, &words)?;
             ensure!(pool_of(&created(&csi, copy("default,small")).await?) == "small");
         }
         expect_refused(
-            groups.create("both", &[&source, &other]).await,
+            csi.snapshot_group("both", &[&source, &other]).await,
             Code::InvalidArgument,
             &["one pool", "small"],
         )?;
@@ -308,8 +282,8 @@ async fn an_appliance_is_added_closed_and_removed_once_it_is_empty() -> Result<(
             created(&csi, in_pools("new", "new")).await?.volume_id == new
                 && free_bytes(&csi, "new").await? == 0
         );
-        retry("publish", || csi.publish(publish(&new, NODE))).await?;
-        retry("unpublish", || csi.unpublish(unpublish(&new, NODE))).await?;
+        retry("publish", || csi.publish(&new, NODE)).await?;
+        retry("unpublish", || csi.unpublish(&new, NODE)).await?;
 
         // Kubernetes ends a rollout at a replica that is not ready.
         lab.terminate(&replicas[0]).await?;
@@ -317,14 +291,14 @@ async fn an_appliance_is_added_closed_and_removed_once_it_is_empty() -> Result<(
         lab.start(&replicas[0])?;
         let missing = "appliances.new: is missing from this replica's settings";
         eventually("the deletion is refused", async || {
-            expect_refused(csi.delete(delete(&new)).await, Code::FailedPrecondition, &[missing])
+            expect_refused(csi.delete(&new).await, Code::FailedPrecondition, &[missing])
         })
         .await?;
         let readiness = lab.page(&replicas[0], "/readyz").await?;
         ensure!(readiness.contains(missing) && files_on(lab, "new") == 1, "{readiness}");
 
         let other = lab.csi(&replicas[1])?;
-        retry("delete", || other.delete(delete(&new))).await?;
+        retry("delete", || other.delete(&new)).await?;
         lab.wait_until_ready(&replicas[0]).await?;
         roll_out(lab, &replicas[1..], toml::Table::clear).await?;
         eventually("nothing of it is left", async || {
@@ -358,11 +332,7 @@ async fn a_pool_has_one_name_and_a_name_has_one_pool() -> Result<()> {
         fs::write(&first, empty_pool)?;
         roll_out(lab, &replicas, |appliances| drop(appliances.remove("second"))).await?;
         expect_in_status(lab, "keep the claims").await?;
-        expect_refused(
-            csi.delete(delete(&kept)).await,
-            Code::Unavailable,
-            &["appliances.first", "keep the claims"],
-        )?;
+        expect_refused(csi.delete(&kept).await, Code::Unavailable, &["appliances.first", "keep the claims"])?;
         ensure!(
             files_on(lab, "first") == 2
                 && !lab.named_server_config("first").directory.join("second").exists()
@@ -375,14 +345,9 @@ async fn a_pool_has_one_name_and_a_name_has_one_pool() -> Result<()> {
         let rebuild = ["rebuild", "--from-json", &objects, "--apply", "--appliance", "first"];
         let of_all = ctl(lab, &rebuild[..4]).await?;
         ensure!(format!("{of_all:?}").contains("--pool first"), "{of_all:?}");
-        ensure!(
-            csi.delete(delete(&kept)).await.is_err(),
-            "a rebuild took a pool that has none of the volumes"
-        );
+        ensure!(csi.delete(&kept).await.is_err(), "a rebuild took a pool that has none of the volumes");
         ctl(lab, &rebuild).await?;
-        eventually("the lost volume is deleted", async || Ok(csi.delete(delete(&kept)).await?))
-            .await
-            .map(drop)
+        eventually("the lost volume is deleted", async || Ok(csi.delete(&kept).await?)).await.map(drop)
     })
     .await
 }
@@ -395,7 +360,7 @@ async fn a_node_with_topology_keys_reports_its_labels() -> Result<()> {
         lab.terminate(NODE).await?;
         fs::write(&file, format!("topology_keys = [{ZONE:?}]\n{}", fs::read_to_string(&file)?))?;
         lab.start_again(NODE).await?;
-        let mut plugin = lab.csi_node(NODE)?;
+        let mut plugin = lab.csi(NODE)?.node();
         expect_refused(
             plugin.node_get_info(NodeGetInfoRequest {}).await,
             Code::FailedPrecondition,
@@ -451,7 +416,7 @@ async fn a_lost_ledger_is_restored_and_rebuilt_with_each_volumes_appliance() -> 
             ensure!(ctl_ok(lab, &["snapshots"]).await?.contains(" two "), "after {command:?}");
             for pool in pools {
                 let id = created(&csi, in_pools("later", pool)).await?.volume_id;
-                retry("delete", || csi.delete(delete(&id))).await?;
+                retry("delete", || csi.delete(&id)).await?;
             }
         }
         Ok(())

@@ -1,26 +1,20 @@
 //! Snapshots and clones beyond what csi-sanity covers: data, groups, failover, orphans and recovery.
 
-use std::fmt::Debug;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
 use anyhow::{Context, Result, ensure};
-use proto::csi::v1::volume_capability::access_mode::Mode;
-use proto::csi::v1::volume_capability::{AccessMode, AccessType, BlockVolume};
-use proto::csi::v1::{
-    ControllerPublishVolumeRequest, CreateVolumeRequest, ListSnapshotsRequest, Snapshot, VolumeCapability,
-    VolumeGroupSnapshot,
-};
+use csi_client::{CreateOptions, Csi, create, file_system, of_snapshot, of_volume, read_only, rwx_block};
+use proto::csi::v1::{ListSnapshotsRequest, Snapshot, VolumeGroupSnapshot};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use serde_json::json;
 use state_machine::AppliancePath;
 use tempfile::TempDir;
-use tests::copies::{Groups, of_snapshot, of_volume};
 use tests::ctl::{ctl_eventually_ok, ctl_ok};
 use tests::kubernetes::{SimulatedApiServer, watch_simulated};
-use tests::requests::{MIB, create, delete, eventually, mounted, publish, retry, volume_id};
-use tests::{Csi, Lab, lose_everything, server};
-use tonic::{Code, Status};
+use tests::requests::{MIB, eventually, expect_refused, retry};
+use tests::{Lab, lose_everything, server};
+use tonic::Code;
 
 use crate::linux::cluster;
 
@@ -31,15 +25,14 @@ pub(crate) fn file(lab: &Lab, volume: &str) -> Result<File> {
 
 /// A volume that begins with its own ID.
 async fn marked(lab: &Lab, csi: &Csi, name: &str) -> Result<String> {
-    let id = volume_id(retry("create", || csi.create(create(name, MIB))).await?);
+    let id = retry("create", || csi.create(create(name, MIB))).await?.volume_id;
     file(lab, &id)?.write_all_at(id.as_bytes(), 0)?;
     Ok(id)
 }
 
 async fn expect_restores(lab: &Lab, csi: &Csi, snapshot: &str, mark: &str) -> Result<()> {
-    let request =
-        CreateVolumeRequest { volume_content_source: Some(of_snapshot(snapshot)), ..create("restored", 0) };
-    let volume = retry("restore", || csi.create(request.clone())).await?.volume.context("no volume")?;
+    let request = create("restored", 0).with_source(of_snapshot(snapshot));
+    let volume = retry("restore", || csi.create(request.clone())).await?;
     ensure!(
         volume.capacity_bytes == MIB && volume.content_source == request.volume_content_source,
         "{volume:?}"
@@ -47,32 +40,32 @@ async fn expect_restores(lab: &Lab, csi: &Csi, snapshot: &str, mark: &str) -> Re
     let mut found = vec![0; mark.len()];
     file(lab, &volume.volume_id)?.read_exact_at(&mut found, 0)?;
     ensure!(found == mark.as_bytes(), "{snapshot} has other data");
-    retry("delete", || csi.delete(delete(&volume.volume_id))).await.map(drop)
-}
-
-pub(crate) fn expect_refused<T: Debug>(answer: Result<T, Status>, code: Code, words: &str) -> Result<()> {
-    ensure!(
-        answer.as_ref().is_err_and(|status| status.code() == code && status.message().contains(words)),
-        "{answer:?}"
-    );
-    Ok(())
+    retry("delete", || csi.delete(&volume.volume_id)).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_next_leader_completes_a_group_whose_members_are_listed_and_restored_alone() -> Result<()> {
     Lab::run_on(cluster(), async |lab| {
         let (leader, follower) = (lab.leader_name().await?, lab.follower_name().await?);
-        let (csi, groups) = (lab.csi(&follower)?, Groups::new(lab, &follower)?);
+        let csi = lab.csi(&follower)?;
         let (a, b) = (marked(lab, &csi, "a").await?, marked(lab, &csi, "b").await?);
         let both = [a.as_str(), &b];
-        expect_refused(groups.create("g", &[&a, &a]).await, Code::InvalidArgument, "source_volume_ids[1]")?;
-        expect_refused(groups.create("g", &[a.as_str(); 33]).await, Code::InvalidArgument, "at most 32")?;
         expect_refused(
-            groups.create("g", &[&a, "../b"]).await,
+            csi.snapshot_group("g", &[&a, &a]).await,
             Code::InvalidArgument,
-            "source_volume_ids[1]",
+            &["source_volume_ids[1]"],
         )?;
-        expect_refused(groups.create("g", &[&a, "pvc-none"]).await, Code::NotFound, "pvc-none")?;
+        expect_refused(
+            csi.snapshot_group("g", &[a.as_str(); 33]).await,
+            Code::InvalidArgument,
+            &["at most 32"],
+        )?;
+        expect_refused(
+            csi.snapshot_group("g", &[&a, "../b"]).await,
+            Code::InvalidArgument,
+            &["source_volume_ids[1]"],
+        )?;
+        expect_refused(csi.snapshot_group("g", &[&a, "pvc-none"]).await, Code::NotFound, &["pvc-none"])?;
 
         let lock = server::lock(&lab.server_config().directory)?;
         let kill_leader = async {
@@ -84,14 +77,14 @@ async fn the_next_leader_completes_a_group_whose_members_are_listed_and_restored
             drop(lock);
             lab.start_again(&leader).await
         };
-        let (group, ()) = tokio::try_join!(retry("create", || groups.create("g", &both)), kill_leader)?;
-        expect_refused(groups.create("g", &[&a]).await, Code::AlreadyExists, "another source")?;
+        let (group, ()) = tokio::try_join!(retry("create", || csi.snapshot_group("g", &both)), kill_leader)?;
+        expect_refused(csi.snapshot_group("g", &[&a]).await, Code::AlreadyExists, &["another source"])?;
 
         let mut page = ListSnapshotsRequest { max_entries: 1, ..Default::default() };
         for member in &group.snapshots {
-            retry("delete", || csi.delete(delete(&member.source_volume_id))).await?;
+            retry("delete", || csi.delete(&member.source_volume_id)).await?;
             expect_restores(lab, &csi, &member.snapshot_id, &member.source_volume_id).await?;
-            let listed = lab.csi_controller(&follower)?.list_snapshots(page.clone()).await?.into_inner();
+            let listed = lab.csi(&follower)?.controller().list_snapshots(page.clone()).await?.into_inner();
             let alone = Snapshot { group_snapshot_id: String::new(), ..member.clone() };
             ensure!(member.group_snapshot_id == group.group_snapshot_id, "{member:?}");
             ensure!(
@@ -101,11 +94,11 @@ async fn the_next_leader_completes_a_group_whose_members_are_listed_and_restored
             page.starting_token = listed.next_token;
         }
         ensure!(group.snapshots.len() == 2 && page.starting_token.is_empty());
-        ensure!(retry("create again", || groups.create("g", &both)).await? == group);
+        ensure!(retry("create again", || csi.snapshot_group("g", &both)).await? == group);
 
         let half = VolumeGroupSnapshot { snapshots: group.snapshots[..1].to_vec(), ..group.clone() };
-        expect_refused(groups.delete(&half).await, Code::InvalidArgument, "snapshot_ids")?;
-        retry("delete", || groups.delete(&group)).await?;
+        expect_refused(csi.delete_group(&half).await, Code::InvalidArgument, &["snapshot_ids"])?;
+        retry("delete", || csi.delete_group(&group)).await?;
         server::expect_empty(lab, lab::dev::Appliance::Linux).await
     })
     .await
@@ -114,20 +107,20 @@ async fn the_next_leader_completes_a_group_whose_members_are_listed_and_restored
 #[tokio::test(flavor = "multi_thread")]
 async fn members_of_a_group_are_deleted_one_by_one() -> Result<()> {
     Lab::run_on(cluster(), async |lab| {
-        let (csi, groups) = (lab.csi("controller-1")?, Groups::new(lab, "controller-1")?);
+        let csi = lab.csi("controller-1")?;
         let volumes =
             [marked(lab, &csi, "a").await?, marked(lab, &csi, "b").await?, marked(lab, &csi, "c").await?];
         let all = volumes.each_ref().map(String::as_str);
         let (group, other) = (
-            retry("create", || groups.create("g", &all)).await?,
-            retry("create", || groups.create("h", &all)).await?,
+            retry("create", || csi.snapshot_group("g", &all)).await?,
+            retry("create", || csi.snapshot_group("h", &all)).await?,
         );
         let [first, second, last] = [0, 1, 2].map(|position| &group.snapshots[position]);
         let delete_member =
             async |member: &Snapshot| retry("delete", || csi.delete_snapshot(&member.snapshot_id)).await;
         tokio::try_join!(delete_member(second), delete_member(first))?;
         delete_member(&other.snapshots[0]).await?;
-        retry("delete a partly deleted group", || groups.delete(&other)).await?;
+        retry("delete a partly deleted group", || csi.delete_group(&other)).await?;
         let stored = server::client(lab)?.snapshots().await?;
         ensure!(
             stored.len() == 1
@@ -143,7 +136,7 @@ async fn members_of_a_group_are_deleted_one_by_one() -> Result<()> {
         ensure!(listed.contains(&last.snapshot_id) && !listed.contains(&first.snapshot_id), "{listed}");
         expect_restores(lab, &csi, &last.snapshot_id, &last.source_volume_id).await?;
         for volume in &volumes {
-            retry("delete", || csi.delete(delete(volume))).await?;
+            retry("delete", || csi.delete(volume)).await?;
         }
 
         let objects = lab.directory().join("objects").display().to_string();
@@ -151,7 +144,8 @@ async fn members_of_a_group_are_deleted_one_by_one() -> Result<()> {
         lose_everything(lab).await?;
         ctl_eventually_ok(lab, &["rebuild", "--from-json", &objects, "--apply"]).await?;
         let request = ListSnapshotsRequest::default();
-        let listed = lab.csi_controller("controller-1")?.list_snapshots(request).await?.into_inner().entries;
+        let listed =
+            lab.csi("controller-1")?.controller().list_snapshots(request).await?.into_inner().entries;
         let listed: Vec<_> =
             listed.into_iter().filter_map(|entry| Some(entry.snapshot?.snapshot_id)).collect();
         ensure!(listed == [last.snapshot_id.as_str()], "after a rebuild: {listed:?}");
@@ -160,7 +154,7 @@ async fn members_of_a_group_are_deleted_one_by_one() -> Result<()> {
             retry("delete", || csi.delete_snapshot(&member.snapshot_id)).await?;
         }
         server::expect_empty(lab, lab::dev::Appliance::Linux).await?;
-        retry("delete a deleted group", || groups.delete(&group)).await
+        retry("delete a deleted group", || csi.delete_group(&group)).await
     })
     .await
 }
@@ -192,18 +186,15 @@ async fn a_read_only_restore_of_a_backups_snapshot_stays_read_only_through_a_reb
         let snapshot = retry("snapshot", || csi.snapshot_with("s", &source, &[("reservedPercent", "10")])).await?;
         let listed = ctl_ok(lab, &["snapshots"]).await?;
         ensure!(listed.contains(" 10% "), "{listed}");
-        let readers = VolumeCapability {
-            access_mode: Some(AccessMode { mode: Mode::MultiNodeReaderOnly.into() }),
-            access_type: Some(AccessType::Block(BlockVolume {})),
-        };
+        let readers = read_only(rwx_block());
         let writable =
-            CreateVolumeRequest { volume_content_source: Some(of_snapshot(&snapshot.snapshot_id)), ..create("copy", 0) };
-        let request = CreateVolumeRequest { volume_capabilities: vec![readers.clone()], ..writable.clone() };
+            create("copy", 0).with_source(of_snapshot(&snapshot.snapshot_id));
+        let request = writable.clone().with_capability(readers.clone());
         let (server, directory) = (server::client(lab)?, AppliancePath::parse("/storage-pool")?);
         let before = server.volumes.capacity(&directory).await?;
-        let copy = retry("restore", || csi.create(request.clone())).await?.volume.context("no volume")?;
+        let copy = retry("restore", || csi.create(request.clone())).await?;
         ensure!(server.volumes.capacity(&directory).await?.free_bytes == before.free_bytes);
-        expect_refused(csi.create(writable).await, Code::AlreadyExists, "access mode")?;
+        expect_refused(csi.create(writable).await, Code::AlreadyExists, &["access mode"])?;
 
         let (id, objects) = (&copy.volume_id, lab.directory().join("objects").display().to_string());
         let object = json!({"kind": "PersistentVolume", "metadata": {"name": "copy"},
@@ -212,9 +203,9 @@ async fn a_read_only_restore_of_a_backups_snapshot_stays_read_only_through_a_reb
         fs::write(&objects, json!({"kind": "List", "items": [object]}).to_string())?;
         lose_everything(lab).await?;
         ctl_eventually_ok(lab, &["rebuild", "--from-json", &objects, "--apply"]).await?;
-        let read = ControllerPublishVolumeRequest { volume_capability: Some(readers), ..publish(id, "node-a") };
-        eventually("it is attached", async || Ok(csi.publish(read.clone()).await?)).await?;
-        expect_refused(csi.publish(publish(id, "node-a")).await, Code::FailedPrecondition, "restored as ReadOnlyMany")
+        let read = csi_client::Volume { capability: readers, ..csi_client::Volume::rwx_block(id) };
+        eventually("it is attached", async || Ok(csi.publish_with(&read, "node-a").await?)).await?;
+        expect_refused(csi.publish(id, "node-a").await, Code::FailedPrecondition, &["restored as ReadOnlyMany"])
     })
     .await
 }
@@ -227,12 +218,8 @@ async fn a_copy_that_no_pod_could_mount_is_refused() -> Result<()> {
         let empty = retry("snapshot", || csi.snapshot("empty", &volume)).await?.snapshot_id;
         file(lab, &volume)?.write_all_at(b"XFSB", 0)?;
         let xfs = retry("snapshot", || csi.snapshot("xfs", &volume)).await?.snapshot_id;
-        let block =
-            |name, source| CreateVolumeRequest { volume_content_source: Some(source), ..create(name, 0) };
-        let ext4 = |name, source| CreateVolumeRequest {
-            volume_capabilities: vec![mounted()],
-            ..block(name, source)
-        };
+        let block = |name, source| create(name, 0).with_source(source);
+        let ext4 = |name, source| block(name, source).with_capability(file_system(""));
         for source in [of_snapshot(&xfs), of_volume(&volume)] {
             let refused = retry("copy", || csi.create(ext4("refused", source.clone()))).await;
             ensure!(format!("{refused:?}").contains("has the file system xfs, but ext4"), "{refused:?}");
@@ -259,7 +246,7 @@ async fn snapshots_survive_the_loss_of_the_ledger_and_orphans_are_listed() -> Re
         file(lab, &volume)?.set_len(0)?;
         let refused = retry("snapshot", || csi.snapshot("damaged", &volume)).await;
         ensure!(format!("{refused:?}").contains("was truncated"), "{refused:?}");
-        retry("delete", || csi.delete(delete(&volume))).await?;
+        retry("delete", || csi.delete(&volume)).await?;
 
         lose_everything(lab).await?;
         ensure!(ctl_eventually_ok(lab, &["restore", &backup]).await?.contains("1 snapshots"));
@@ -290,15 +277,14 @@ async fn snapshots_survive_the_loss_of_the_ledger_and_orphans_are_listed() -> Re
 async fn routeros_refuses_copies_and_says_why() -> Result<()> {
     Lab::run(async |lab| {
         let (csi, why) = (lab.csi("controller-1")?, "RouterOS cannot copy");
-        expect_refused(csi.snapshot("s", "pvc-1").await, Code::Unimplemented, why)?;
+        expect_refused(csi.snapshot("s", "pvc-1").await, Code::Unimplemented, &[why])?;
         expect_refused(
-            Groups::new(lab, "controller-1")?.create("g", &["pvc-1"]).await,
+            lab.csi("controller-1")?.snapshot_group("g", &["pvc-1"]).await,
             Code::Unimplemented,
-            why,
+            &[why],
         )?;
-        let request =
-            CreateVolumeRequest { volume_content_source: Some(of_snapshot("s")), ..create("restored", MIB) };
-        expect_refused(csi.create(request).await, Code::InvalidArgument, why)
+        let request = create("restored", MIB).with_source(of_snapshot("s"));
+        expect_refused(csi.create(request).await, Code::InvalidArgument, &[why])
     })
     .await
 }

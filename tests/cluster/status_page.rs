@@ -4,12 +4,13 @@ use std::fs;
 use std::net::TcpListener;
 
 use anyhow::{Context, Result, ensure};
+use csi_client::create;
 use futures::{StreamExt, TryStreamExt, stream};
 use lab::dev::STORAGE_SERVER;
 use tests::Lab;
 use tests::connected::ConnectedVolume;
 use tests::kubernetes::{SimulatedApiServer, objects};
-use tests::requests::{MIB, create, eventually, publish, retry, volume_id};
+use tests::requests::{MIB, eventually, retry};
 
 use crate::browser::Browser;
 
@@ -47,9 +48,9 @@ async fn the_page_follows_the_ledger_shows_markup_as_text_and_fits_a_phone() -> 
         browser.wait_for_text("No problem is known").await?;
 
         let csi = lab.csi(CONTROLLER)?;
-        let moving = volume_id(retry("create", || csi.create(create("moving", 20 * 1024 * MIB))).await?);
+        let moving = retry("create", || csi.create(create("moving", 20 * 1024 * MIB))).await?.volume_id;
         for node in ["node-a", "node-b"] {
-            retry("publish", || csi.publish(publish(&moving, node))).await?;
+            retry("publish", || csi.publish(&moving, node)).await?;
         }
         browser.wait_for_text("node-a to node-b").await?;
 
@@ -84,7 +85,7 @@ async fn the_page_shows_three_volumes_and_many_by_name() -> Result<()> {
     Lab::run_on(cluster.api_server(kubernetes.address()).status_pages(), async |lab| {
         let csi = lab.csi(CONTROLLER)?;
         let claim = async |name: String| {
-            let id = volume_id(retry("create", || csi.create(create(&id_of(&name), 2 * 1024 * MIB))).await?);
+            let id = retry("create", || csi.create(create(&id_of(&name), 2 * 1024 * MIB))).await?.volume_id;
             kubernetes.put(objects::bound_claim(&id, &name));
             anyhow::Ok(id)
         };
@@ -92,7 +93,7 @@ async fn the_page_shows_three_volumes_and_many_by_name() -> Result<()> {
         // The API server refuses such a name; the page must not depend on that.
         claim(MARKUP.to_owned()).await?;
         claim("a-claim-with-the-longest-name-that-anybody-has-typed-so-far-0123456789".to_owned()).await?;
-        retry("publish", || csi.publish(publish(&root, "node-a"))).await?;
+        retry("publish", || csi.publish(&root, "node-a")).await?;
         retry("snapshot", || csi.snapshot("night", &root)).await?;
         kubernetes.put([objects::vmi("<b>web</b>", "node-a", "1Gi", &["web-root"])]);
 

@@ -4,13 +4,11 @@ use std::fs::OpenOptions;
 use std::io::Write;
 
 use anyhow::{Context, Result, ensure};
+use csi_client::create;
 use proto::csi::v1::plugin_capability::{Service, Type, service};
-use proto::csi::v1::{
-    ControllerGetVolumeRequest, GetCapacityRequest, GetPluginCapabilitiesRequest, ListVolumesRequest,
-    Topology, TopologyRequirement,
-};
+use proto::csi::v1::{GetCapacityRequest, GetPluginCapabilitiesRequest, Topology, TopologyRequirement};
 use tests::Lab;
-use tests::requests::{MIB, create, retry};
+use tests::requests::{MIB, retry};
 use tonic::Code;
 
 const ZONE: &str = "topology.kubernetes.io/zone";
@@ -28,7 +26,7 @@ async fn move_to_zone_a(lab: &mut Lab, name: &str) -> Result<()> {
 }
 
 async fn has_topology(lab: &Lab, name: &str) -> Result<bool> {
-    let answer = lab.csi_identity(name)?.get_plugin_capabilities(GetPluginCapabilitiesRequest {}).await?;
+    let answer = lab.csi(name)?.identity().get_plugin_capabilities(GetPluginCapabilitiesRequest {}).await?;
     let constraints = Type::Service(Service { r#type: service::Type::VolumeAccessibilityConstraints.into() });
     Ok(answer.into_inner().capabilities.iter().any(|capability| capability.r#type == Some(constraints)))
 }
@@ -54,12 +52,12 @@ async fn volumes_have_the_topology_of_the_appliance() -> Result<()> {
         ensure!(lab.ledger().await?.is_empty(), "a refused volume is in the ledger");
 
         let created = retry("create", || csi.create(request(&["b", "a"]))).await?;
-        let volume = created.volume.context("no volume")?;
+        let volume = created;
         let id = volume.volume_id.clone();
         ensure!(volume.accessible_topology == [zone("a")], "{volume:?}");
-        let got = retry("get", || csi.get(ControllerGetVolumeRequest { volume_id: id.clone() })).await?;
+        let got = retry("get", || csi.get(&id)).await?;
         ensure!(got.volume.is_some_and(|got| got == volume), "ControllerGetVolume returns another volume");
-        let listed = retry("list", || csi.list(ListVolumesRequest::default())).await?;
+        let listed = retry("list", || csi.list()).await?;
         ensure!(listed.entries.iter().all(|entry| entry.volume.as_ref() == Some(&volume)), "{listed:?}");
 
         let capacity = async |place: Option<Topology>| {
@@ -81,7 +79,7 @@ async fn storage_class_parameters_are_stored_and_returned() -> Result<()> {
         let parameters = [("fastIoFailTmo", "30"), ("nrIoQueues", "4"), ("mkfsOptions", "-m 0 -E nodiscard")];
         let mut request = create("with-a-class", MIB);
         request.parameters = parameters.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
-        let volume = retry("create", || csi.create(request.clone())).await?.volume.context("no volume")?;
+        let volume = retry("create", || csi.create(request.clone())).await?;
         let shown = lab.ledger().await?;
         let shown = shown.first().context("the volume is not in the ledger")?;
         for (key, value) in parameters {
@@ -99,8 +97,7 @@ async fn storage_class_parameters_are_stored_and_returned() -> Result<()> {
 
         // Parameters that only nodes read can still be changed, because the volume was never published.
         request.parameters.insert("mkfsOptions".to_owned(), "-m 1".to_owned());
-        let corrected =
-            retry("create again", || csi.create(request.clone())).await?.volume.context("no volume")?;
+        let corrected = retry("create again", || csi.create(request.clone())).await?;
         ensure!(corrected.volume_id == volume.volume_id, "{corrected:?}");
         ensure!(
             corrected.volume_context.get("mkfsOptions").is_some_and(|found| found == "-m 1"),

@@ -5,13 +5,13 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use lab::dev::requests::{delete, unpublish};
+use csi_client::create;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use serde_json::{Value, json};
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
 use tests::kubernetes::{SimulatedApiServer, objects, watch_simulated};
-use tests::requests::{MIB, create, eventually, publish, retry};
+use tests::requests::{MIB, eventually, retry};
 use tests::{Lab, lose_everything};
 
 use crate::linux::cluster;
@@ -39,10 +39,10 @@ async fn use_and_delete(lab: &Lab, seconds: &str) -> Result<()> {
         [("trashSeconds", seconds), ("volumePath", "/own")].map(|(key, value)| (key.into(), value.into())),
     );
     retry("create", || csi.create(request.clone())).await?;
-    retry("publish", || csi.publish(publish(VOLUME, "node-a"))).await?;
+    retry("publish", || csi.publish(VOLUME, "node-a")).await?;
     File::options().write(true).open(file_of(lab, VOLUME))?.write_all(b"data")?;
-    retry("unpublish", || csi.unpublish(unpublish(VOLUME, "node-a"))).await?;
-    retry("delete", || csi.delete(delete(VOLUME))).await?;
+    retry("unpublish", || csi.unpublish(VOLUME, "node-a")).await?;
+    retry("delete", || csi.delete(VOLUME)).await?;
     ensure!(lab.ledger().await?.is_empty());
     Ok(())
 }
@@ -107,7 +107,7 @@ async fn a_deleted_disk_comes_back_with_its_names_after_the_loss_of_the_ledger()
         eventually("the leader takes it out again", async || Ok(fs::metadata(file_of(lab, id))?)).await?;
 
         let csi = lab.csi("controller-0")?;
-        let published = retry("publish", || csi.publish(publish(id, "node-a"))).await?.publish_context;
+        let published = retry("publish", || csi.publish(id, "node-a")).await?;
         let context =
             serde_json::from_value(serde_json::from_str::<Value>(&reply)?["volume_attributes"].take())?;
         ConnectedVolume { id: id.to_owned(), node: "node-a".to_owned(), published, context }.stage(lab).await

@@ -6,15 +6,15 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use csi_client::{create, of_snapshot};
 use lab::dev::{Cluster, STORAGE_SERVER, Server};
 use proto::csi::v1::GetPluginInfoRequest;
 use proto::csi::v1::volume_capability::{AccessMode, access_mode::Mode};
 use serde_json::{Value, json};
 use tests::connected::ConnectedVolume;
-use tests::copies::of_snapshot;
 use tests::ctl::{ctl, ctl_ok};
 use tests::kubernetes::{SimulatedApiServer, objects};
-use tests::requests::{MIB, PATIENCE_MS, create, eventually, retry, volume_id};
+use tests::requests::{MIB, PATIENCE_MS, eventually, retry};
 use tests::{Lab, tools};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
@@ -196,7 +196,7 @@ async fn each_program_reports_the_version_that_it_prints() -> Result<()> {
         }
         let lines = [format!("server version     {version}\n"), format!("2 with {version}\n")];
         expect(lab, &["status"], &[&lines[0], &lines[1]]).await?;
-        let info = lab.csi_identity("node-a")?.get_plugin_info(GetPluginInfoRequest {}).await?;
+        let info = lab.csi("node-a")?.identity().get_plugin_info(GetPluginInfoRequest {}).await?;
         ensure!(info.get_ref().vendor_version == version, "{info:?}");
 
         lab.kill("node-a")?;
@@ -220,7 +220,7 @@ async fn lists_say_what_was_not_found_and_what_kind_a_volume_is() -> Result<()> 
         request.volume_content_source = Some(of_snapshot(&snapshot.snapshot_id));
         request.volume_capabilities[0].access_mode =
             Some(AccessMode { mode: Mode::MultiNodeReaderOnly.into() });
-        let restore = volume_id(retry("restore", || csi.create(request.clone())).await?);
+        let restore = retry("restore", || csi.create(request.clone())).await?.volume_id;
         let rows: [(&[&str], &str, bool); 12] = [
             (&["volumes", "wbe"], r#"No volume matches "wbe"."#, true),
             (&["volumes", "node-a"], "--node", true),

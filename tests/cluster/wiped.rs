@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use proto::csi::v1::{ListVolumesRequest, ProbeRequest};
-use tests::requests::{MIB, create, eventually, expect_unavailable_in_time, retry, with_timeout};
-use tests::{Csi, Lab};
+use csi_client::{Csi, create};
+use tests::Lab;
+use tests::requests::{MIB, eventually, expect_unavailable_in_time, retry};
 
 /// How long wiped replicas are observed: many election timeouts.
 const WATCHED_MS: u64 = 5_000;
@@ -47,9 +47,9 @@ async fn a_wiped_replica_returns_with_a_new_id_and_catches_up() -> Result<()> {
 }
 
 async fn expect_volume(csi: &Csi, name: &str) -> Result<()> {
-    let before = retry("list", || csi.list(ListVolumesRequest::default())).await?.entries.len();
+    let before = retry("list", || csi.list()).await?.entries.len();
     retry("create again", || csi.create(create(name, MIB))).await?;
-    let after = retry("list", || csi.list(ListVolumesRequest::default())).await?.entries.len();
+    let after = retry("list", || csi.list()).await?.entries.len();
     ensure!(before == after, "{name} was lost");
     Ok(())
 }
@@ -71,7 +71,7 @@ async fn two_wiped_replicas_of_three_never_form_a_cluster() -> Result<()> {
         }
         for name in &wiped {
             let csi = lab.csi(name)?;
-            retry("probe", || csi.probe(ProbeRequest {})).await?;
+            retry("probe", || csi.probe()).await?;
         }
         // First without the third replica: the cluster may still exist, although they cannot reach it.
         expect_no_cluster(lab, &wiped, &before.cluster_id).await?;
@@ -80,7 +80,8 @@ async fn two_wiped_replicas_of_three_never_form_a_cluster() -> Result<()> {
 
         let after = lab.status(&kept).await?;
         ensure!(after.cluster_id == before.cluster_id && after.volumes == 1, "lost its data: {after:?}");
-        let call = || csi.create(with_timeout(Duration::from_millis(LIMIT_MS), create("new", MIB)));
+        let hurried = csi.within(Duration::from_millis(LIMIT_MS));
+        let call = || hurried.create(create("new", MIB));
         expect_unavailable_in_time("create through the remaining replica", call).await
     })
     .await
@@ -94,8 +95,8 @@ async fn expect_no_cluster(lab: &Lab, wiped: &[String], cluster_id: &str) -> Res
     let mut responding = BTreeSet::new();
     while Instant::now() < watched_until {
         for name in wiped {
-            let csi = lab.csi(name)?;
-            let call = || csi.create(with_timeout(limit, create("new", MIB)));
+            let csi = lab.csi(name)?.within(limit);
+            let call = || csi.create(create("new", MIB));
             expect_unavailable_in_time("create through a wiped replica", call).await?;
             // A replica without a cluster may not serve the operator service.
             if let Ok(status) = lab.status(name).await {

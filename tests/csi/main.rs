@@ -82,12 +82,7 @@ async fn run_on(
             Through::Leader => lab.leader_name().await?,
             Through::Follower => lab.follower_name().await?,
         };
-        let advertised = sanity::advertised(
-            lab.csi_identity(&controller)?,
-            lab.csi_controller(&controller)?,
-            lab.csi_node(NODE)?,
-        )
-        .await?;
+        let advertised = sanity::advertised(&lab.csi(&controller)?, &lab.csi(NODE)?).await?;
         let endpoint = |name: &str| format!("unix://{}", lab.csi_socket(name).display());
         let sanity = Sanity {
             program,

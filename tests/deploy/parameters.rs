@@ -6,13 +6,12 @@ use std::fs;
 use std::process::Output;
 
 use anyhow::{Context, Result, bail, ensure};
+use csi_client::{Csi, context, create, file_system, is_transient, of_volume, rwx_block};
 use lab::dev::{Appliance, Cluster, Server};
-use proto::csi::v1::volume_capability::{AccessType, MountVolume};
-use proto::csi::v1::{CreateVolumeGroupSnapshotRequest, CreateVolumeRequest, VolumeCapability};
+use proto::csi::v1::{CreateVolumeGroupSnapshotRequest, CreateVolumeRequest};
 use serde_json::{Value, json};
-use tests::copies::{Groups, of_volume};
-use tests::requests::{MIB, create, is_transient, mounted, retry, rwx_block};
-use tests::{Csi, Lab};
+use tests::Lab;
+use tests::requests::{MIB, retry};
 use tonic::{Code, Status};
 
 use crate::api_server::template_in;
@@ -66,10 +65,6 @@ const ROWS: [(Pairs<'_>, &str, &str); 19] = [
     (&[(PROVISIONERS_FS_TYPE, "xfs")], "mkfsOptions", "-K|-D|-K -D"),
 ];
 
-fn class(pairs: Pairs<'_>) -> Class {
-    pairs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect()
-}
-
 fn chart_file(name: &str) -> Result<String> {
     Ok(fs::read_to_string(root().join("deploy/chart").join(name))?)
 }
@@ -102,9 +97,8 @@ async fn refusal<T>(call: impl AsyncFn() -> Result<T, Status>) -> Result<Option<
 /// `None` if a block claim or one with a file system is accepted.
 async fn refusal_of_claims(csi: &Csi, class: &Class) -> Result<Option<String>> {
     let fs_type = class.get(PROVISIONERS_FS_TYPE).cloned().unwrap_or_default();
-    let access_type = Some(AccessType::Mount(MountVolume { fs_type, ..Default::default() }));
     let mut why = None;
-    for capability in [rwx_block(), VolumeCapability { access_type, ..mounted() }] {
+    for capability in [rwx_block(), file_system(&fs_type)] {
         let request = CreateVolumeRequest {
             parameters: class.clone(),
             volume_capabilities: vec![capability],
@@ -123,7 +117,7 @@ async fn refusal_of_claims(csi: &Csi, class: &Class) -> Result<Option<String>> {
 
 /// What the controller offers after `mark` when it refuses these parameters.
 async fn offered(csi: &Csi, pairs: Pairs<'_>, mark: &str) -> Result<BTreeSet<String>> {
-    Ok(listed(&refusal_of_claims(csi, &class(pairs)).await?.unwrap_or_default(), mark))
+    Ok(listed(&refusal_of_claims(csi, &context(pairs)).await?.unwrap_or_default(), mark))
 }
 
 /// Each key of the controller, with values that include its words and both sides of its limits.
@@ -141,7 +135,7 @@ async fn classes_for_keys(csi: &Csi, rules: &Value) -> Result<Vec<Class>> {
             values.extend([limit - 1, limit, limit + 1].map(|number| number.to_string()));
         }
         values.extend(FOR_ALL.split('|').map(str::to_owned));
-        classes.extend(values.iter().map(|value| class(&[(key, value)])));
+        classes.extend(values.iter().map(|value| context(&[(key, value)])));
     }
     Ok(classes)
 }
@@ -160,7 +154,7 @@ async fn classes_for_mkfs(csi: &Csi, rules: &Value) -> Result<Vec<Class>> {
             ensure!(!names.is_empty(), "the driver names no values of {option}");
             let of_chart = table[&option].as_str().unwrap_or_default().replace(' ', ",");
             for value in BTreeSet::from(["", "4k", &Vec::from_iter(names).join(","), &of_chart]) {
-                classes.push(class(&[fs_type, ("mkfsOptions", &format!("{option} {value}"))]));
+                classes.push(context(&[fs_type, ("mkfsOptions", &format!("{option} {value}"))]));
             }
         }
     }
@@ -170,7 +164,7 @@ async fn classes_for_mkfs(csi: &Csi, rules: &Value) -> Result<Vec<Class>> {
 fn written_classes() -> Vec<Class> {
     let mut classes = Vec::new();
     for (others, key, values) in ROWS {
-        classes.extend(values.split('|').map(|value| class(&[others, &[(key, value)]].concat())));
+        classes.extend(values.split('|').map(|value| context(&[others, &[(key, value)]].concat())));
     }
     for (key, start, part, most) in [
         ("volumePath", "/", "a", 254),
@@ -179,8 +173,9 @@ fn written_classes() -> Vec<Class> {
         ("mkfsOptions", "", "-D ", 32),
         ("mkfsOptions", "-m", "0", 510),
     ] {
-        classes
-            .extend([most, most + 1].map(|count| class(&[(key, &format!("{start}{}", part.repeat(count)))])));
+        classes.extend(
+            [most, most + 1].map(|count| context(&[(key, &format!("{start}{}", part.repeat(count)))])),
+        );
     }
     classes
 }
@@ -220,17 +215,18 @@ async fn compare_storage_classes(csi: &Csi) -> Result<()> {
 }
 
 /// The chart writes their parameters itself, from values that its schema limits.
-async fn compare_snapshot_classes(csi: &Csi, groups: &Groups) -> Result<()> {
+async fn compare_snapshot_classes(csi: &Csi) -> Result<()> {
     let refusals = async |key: &str, value: &str| {
         let group = CreateVolumeGroupSnapshotRequest {
             name: "group".to_owned(),
             source_volume_ids: vec![ABSENT.to_owned()],
-            parameters: class(&[(key, value)]),
+            parameters: context(&[(key, value)]),
             ..Default::default()
         };
         anyhow::Ok([
             refusal(async || csi.snapshot_with("one", ABSENT, &[(key, value)]).await).await?,
-            refusal(async || groups.0.clone().create_volume_group_snapshot(group.clone()).await).await?,
+            refusal(async || csi.group_controller().create_volume_group_snapshot(group.clone()).await)
+                .await?,
         ])
     };
     let objects =
@@ -268,7 +264,7 @@ async fn the_chart_and_the_driver_refuse_the_same_parameters() -> Result<()> {
         let leader = lab.leader_name().await?;
         let csi = lab.csi(&leader)?;
         compare_storage_classes(&csi).await?;
-        compare_snapshot_classes(&csi, &Groups::new(lab, &leader)?).await
+        compare_snapshot_classes(&csi).await
     })
     .await
 }

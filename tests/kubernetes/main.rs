@@ -53,6 +53,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
+use clap::ValueEnum;
 use tokio::time::timeout;
 
 use cluster::Cluster;
@@ -61,7 +62,16 @@ use kubevirt::KubeVirt;
 /// Time limit of the run.
 const RUN_LIMIT_S: u64 = 14_400;
 
-#[derive(Debug, Clone, Copy)]
+/// The scenarios of a [`Setup`] are an enum, and run in its order.
+trait Named: ValueEnum {
+    fn name(&self) -> String {
+        self.to_possible_value().expect("no scenario is skipped").get_name().to_owned()
+    }
+}
+
+impl<T: ValueEnum> Named for T {}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
 enum Scenario {
     Check,
     Examples,
@@ -84,44 +94,6 @@ enum Scenario {
 }
 
 impl Scenario {
-    const ALL: [Self; 15] = [
-        Self::Check,
-        Self::Examples,
-        Self::Explain,
-        Self::Profiles,
-        Self::Pods,
-        Self::LifeCycle,
-        Self::Migration,
-        Self::Sidecars,
-        Self::Disruption,
-        Self::Hotplug,
-        Self::Uninstallation,
-        Self::GoDriver,
-        Self::Upgrade,
-        Self::Linux,
-        Self::LastRelease,
-    ];
-
-    fn name(self) -> &'static str {
-        match self {
-            Self::Check => "check",
-            Self::Examples => "examples",
-            Self::Explain => "explain",
-            Self::Profiles => "profiles",
-            Self::Pods => "pods",
-            Self::LifeCycle => "life-cycle",
-            Self::Migration => "migration",
-            Self::Sidecars => "sidecars",
-            Self::Disruption => "disruption",
-            Self::Hotplug => "hotplug",
-            Self::Uninstallation => "uninstallation",
-            Self::GoDriver => "go-driver",
-            Self::Upgrade => "upgrade",
-            Self::Linux => "linux",
-            Self::LastRelease => "last-release",
-        }
-    }
-
     async fn run(self, cluster: &mut Cluster, kubevirt: &KubeVirt) -> Result<()> {
         match self {
             Self::Check => check::run(cluster).await,
@@ -201,16 +173,16 @@ impl Arguments {
         Ok(found)
     }
 
-    /// Those of `all` whose names have one of the words. The word `installation` alone selects none.
-    fn select<T: Copy>(&self, all: &[T], name: fn(T) -> &'static str) -> Result<Vec<T>> {
+    /// The scenarios whose names have one of the words. The word `installation` alone selects none.
+    fn select<T: Named>(&self) -> Result<Vec<T>> {
         if self.words == ["installation"] {
             return Ok(Vec::new());
         }
         let is_selected = |one: &T| {
-            self.words.is_empty() || self.words.iter().any(|word| name(*one).contains(word.as_str()))
+            self.words.is_empty() || self.words.iter().any(|word| one.name().contains(word.as_str()))
         };
-        let selected: Vec<_> = all.iter().copied().filter(is_selected).collect();
-        let names = Vec::from_iter(all.iter().copied().map(name)).join(", ");
+        let selected: Vec<_> = T::value_variants().iter().filter(|one| is_selected(one)).cloned().collect();
+        let names = names(T::value_variants()).join(", ");
         anyhow::ensure!(!selected.is_empty(), "no scenario matches {:?}; available: {names}", self.words);
         Ok(selected)
     }
@@ -223,7 +195,7 @@ async fn main() -> ExitCode {
     let seconds = begun.elapsed().as_secs_f64();
     match outcome {
         Ok(scenarios) => {
-            let parts = [&["the installation"], &scenarios[..]].concat().join(", ");
+            let parts = [vec!["the installation".to_owned()], scenarios].concat().join(", ");
             println!("tests/kubernetes: passed in {seconds:.0} s: {parts}");
             ExitCode::SUCCESS
         }
@@ -234,68 +206,72 @@ async fn main() -> ExitCode {
     }
 }
 
+fn names(scenarios: &[impl Named]) -> Vec<String> {
+    scenarios.iter().map(Named::name).collect()
+}
+
 /// Returns the names of the scenarios.
-async fn run() -> Result<Vec<&'static str>> {
+async fn run() -> Result<Vec<String>> {
     let arguments = Arguments::parse(std::env::args().skip(1))?;
     let start = async || Cluster::start().await.context("cannot start Kubernetes");
     match arguments.setup {
         Setup::Plain => {
-            let scenarios = arguments.select(&Scenario::ALL, Scenario::name)?;
+            let scenarios = arguments.select()?;
             let mut cluster = start().await?;
             let result = within_limit(run_all(&mut cluster, &scenarios)).await;
             finish(&cluster, &arguments, result).await?;
-            Ok(scenarios.into_iter().map(Scenario::name).collect())
+            Ok(names(&scenarios))
         }
         Setup::Whole if arguments.words == ["trial"] => {
             let cluster = start().await?;
             let mut machine = whole::trial::start(&cluster).await.context("cannot start the machine")?;
             let result = within_limit(whole::trial::run(&cluster, &mut machine)).await;
             finish(&cluster, &arguments, result).await?;
-            Ok(vec!["trial"])
+            Ok(vec!["trial".to_owned()])
         }
         Setup::Whole => {
-            let scenarios = arguments.select(&whole::Scenario::ALL, whole::Scenario::name)?;
+            let scenarios = arguments.select()?;
             let mut cluster = start().await?;
             let mut system =
                 whole::System::emulated(&cluster).await.context("cannot start the virtual machines")?;
             let result = within_limit(whole::run_all(&mut cluster, &mut system, &scenarios)).await;
             finish(&cluster, &arguments, result).await?;
-            Ok(scenarios.into_iter().map(whole::Scenario::name).collect())
+            Ok(names(&scenarios))
         }
         Setup::Guests => {
-            let scenarios = arguments.select(&guests::Scenario::ALL, guests::Scenario::name)?;
+            let scenarios = arguments.select()?;
             let mut cluster = start().await?;
             let mut site = guests::Site::start(&mut cluster).await.context("cannot start the machines")?;
             let result = within_limit(guests::run_all(&mut cluster, &mut site, &scenarios)).await;
             finish(&cluster, &arguments, result).await?;
-            Ok(scenarios.into_iter().map(guests::Scenario::name).collect())
+            Ok(names(&scenarios))
         }
         Setup::DeadNodes => {
-            let scenarios = arguments.select(&dead_nodes::Scenario::ALL, dead_nodes::Scenario::name)?;
+            let scenarios = arguments.select()?;
             let mut cluster = start().await?;
             let result = within_limit(dead_nodes::run_all(&mut cluster, &scenarios)).await;
             finish(&cluster, &arguments, result).await?;
-            Ok(scenarios.into_iter().map(dead_nodes::Scenario::name).collect())
+            Ok(names(&scenarios))
         }
         Setup::Backups => {
-            let scenarios = arguments.select(&backups::Scenario::ALL, backups::Scenario::name)?;
+            let scenarios = arguments.select()?;
             let mut cluster = start().await?;
             let result = within_limit(backups::run_all(&mut cluster, &scenarios)).await;
             finish(&cluster, &arguments, result).await?;
-            Ok(scenarios.into_iter().map(backups::Scenario::name).collect())
+            Ok(names(&scenarios))
         }
         Setup::Pools => {
-            let scenarios = arguments.select(&pools::Scenario::ALL, pools::Scenario::name)?;
+            let scenarios = arguments.select()?;
             let mut cluster = start().await?;
             let result = within_limit(pools::run_all(&mut cluster, &scenarios)).await;
             finish(&cluster, &arguments, result).await?;
-            Ok(scenarios.into_iter().map(pools::Scenario::name).collect())
+            Ok(names(&scenarios))
         }
         Setup::Suite => {
             let mut cluster = start().await?;
             let result = within_limit(suite::run(&mut cluster, &arguments.words)).await;
             finish(&cluster, &arguments, result).await?;
-            Ok(vec!["Kubernetes' storage suite"])
+            Ok(vec!["Kubernetes' storage suite".to_owned()])
         }
     }
 }

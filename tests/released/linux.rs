@@ -3,9 +3,10 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
+use csi_client::create;
 use lab::dev::{Appliance, STORAGE_SERVER, Server};
 use tests::ctl::{ctl_eventually_ok, ctl_ok};
-use tests::requests::{MIB, create, delete, eventually, retry, unpublish};
+use tests::requests::{MIB, eventually, retry};
 use tests::{Lab, server, tools};
 
 use crate::files::{self, expect_output, expect_recorded, lose_ledger, unpack};
@@ -34,8 +35,8 @@ async fn the_ledger_and_the_pool_open_whole_and_get_their_ids() -> Result<()> {
             retry("delete a snapshot", || csi.delete_snapshot(id)).await?;
         }
         for volume in lab.ledger().await? {
-            retry("unpublish", || csi.unpublish(unpublish(&volume.id, ""))).await?;
-            retry("delete", || csi.delete(delete(&volume.id))).await?;
+            retry("unpublish", || csi.unpublish(&volume.id, "")).await?;
+            retry("delete", || csi.delete(&volume.id)).await?;
         }
         server::expect_empty(lab, Appliance::Linux).await
     })

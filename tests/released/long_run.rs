@@ -8,7 +8,7 @@ use lab::dev::Cluster;
 use state_machine::CLUSTER_VERSION;
 use tests::callers::Callers;
 use tests::connected::ConnectedVolume;
-use tests::requests::{delete, eventually, retry, unpublish};
+use tests::requests::{eventually, retry};
 use tests::{Lab, tools};
 
 use crate::files::{expect_recorded, unpack};
@@ -86,8 +86,8 @@ async fn a_rolling_upgrade_does_not_interrupt_the_service() -> Result<()> {
             volume.stage(lab).await?;
         }
         for volume in lab.ledger().await?.iter().filter(|volume| is_of_this_test(&volume.name)) {
-            retry("unpublish", || csi.unpublish(unpublish(&volume.id, ""))).await?;
-            retry("delete", || csi.delete(delete(&volume.id))).await?;
+            retry("unpublish", || csi.unpublish(&volume.id, "")).await?;
+            retry("delete", || csi.delete(&volume.id)).await?;
         }
         expect_recorded(lab, "bf9d5ca/log-only").await?;
         lab.settle().await?;

@@ -1,11 +1,12 @@
 //! The new program opens the data of a released version, and continues to work with it.
 
 use anyhow::{Context, Result, bail, ensure};
+use csi_client::Csi;
 use lab::dev::Cluster;
+use tests::Lab;
 use tests::connected::ConnectedVolume;
 use tests::ctl::ctl_eventually_ok;
-use tests::requests::{delete, eventually, expand, publish, retry, unpublish};
-use tests::{Csi, Lab};
+use tests::requests::{eventually, retry};
 use tonic::Code;
 
 use crate::files::{self, expect_output, expect_recorded, lose_ledger, unpack};
@@ -59,19 +60,19 @@ async fn a_backup_is_restored() -> Result<()> {
 async fn end_migration(lab: &Lab) -> Result<()> {
     let csi = lab.csi(&lab.follower_name().await?)?;
     expect_limit(&csi).await?;
-    retry("end the migration", || csi.unpublish(unpublish(MIGRATING, "node-a"))).await?;
-    retry("publish to a third node", || csi.publish(publish(MIGRATING, "node-c"))).await.map(drop)
+    retry("end the migration", || csi.unpublish(MIGRATING, "node-a")).await?;
+    retry("publish to a third node", || csi.publish(MIGRATING, "node-c")).await.map(drop)
 }
 
 /// Uses recorded volumes and a new one, then deletes all of them.
 async fn use_cluster(lab: &Lab) -> Result<()> {
     let csi = lab.csi(&lab.follower_name().await?)?;
-    retry("expand", || csi.expand(expand(IDLE, 10 * GIB))).await?;
-    retry("publish", || csi.publish(publish(IDLE, "node-a"))).await?;
+    retry("expand", || csi.expand(IDLE, 10 * GIB)).await?;
+    retry("publish", || csi.publish(IDLE, "node-a")).await?;
     let new = ConnectedVolume::create(lab, &csi, "new", "node-b").await?;
     for volume in lab.ledger().await? {
-        retry("unpublish", || csi.unpublish(unpublish(&volume.id, ""))).await?;
-        retry("delete", || csi.delete(delete(&volume.id))).await?;
+        retry("unpublish", || csi.unpublish(&volume.id, "")).await?;
+        retry("delete", || csi.delete(&volume.id)).await?;
     }
     ensure!(!new.is_connected(lab), "still connected after an acknowledged unpublish");
     ensure!(lab.ledger().await?.is_empty(), "not all volumes were deleted");
@@ -81,7 +82,7 @@ async fn use_cluster(lab: &Lab) -> Result<()> {
 
 /// Fails unless a third node is refused during the migration.
 pub(crate) async fn expect_limit(csi: &Csi) -> Result<()> {
-    eventually("a third node is refused", async || match csi.publish(publish(MIGRATING, "node-c")).await {
+    eventually("a third node is refused", async || match csi.publish(MIGRATING, "node-c").await {
         Err(status) if status.code() == Code::FailedPrecondition => Ok(()),
         answer => bail!("{answer:?}"),
     })

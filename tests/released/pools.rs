@@ -4,12 +4,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use csi_client::create;
 use lab::dev::{ClusterBuilder, STORAGE_SERVER, Server};
 use serde_json::Value;
 use state_machine::POOL_VERSION;
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl_eventually_ok, ctl_ok};
-use tests::requests::{MIB, create, delete, eventually, retry, unpublish};
+use tests::requests::{MIB, eventually, retry};
 use tests::{Lab, server, tools};
 
 use crate::files::{self, count_attachments, expect_fields, expect_output, lose_ledger, unpack};
@@ -114,8 +115,8 @@ async fn one_pool_opens_whole_and_can_be_emptied() -> Result<()> {
                 retry("delete a snapshot", || csi.delete_snapshot(id)).await?;
             }
             for volume in lab.ledger().await? {
-                retry("unpublish", || csi.unpublish(unpublish(&volume.id, ""))).await?;
-                retry("delete", || csi.delete(delete(&volume.id))).await?;
+                retry("unpublish", || csi.unpublish(&volume.id, "")).await?;
+                retry("delete", || csi.delete(&volume.id)).await?;
             }
             server::expect_empty(lab, lab::dev::Appliance::Linux).await
         })

@@ -7,12 +7,13 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use csi_client::create;
 use lab::dev::{ClusterBuilder, Server};
 use state_machine::{CLUSTER_VERSION, POOL_VERSION};
 use tests::callers::Callers;
 use tests::connected::ConnectedVolume;
 use tests::ctl::ctl_ok;
-use tests::requests::{MIB, create, delete, eventually, retry, unpublish};
+use tests::requests::{MIB, eventually, retry};
 use tests::{Lab, server, tools};
 
 use crate::files::{count_attachments, unpack};
@@ -90,8 +91,8 @@ async fn expect_way_back(lab: &mut Lab, callers: &mut Callers, old: &Path, new: 
     callers.wait_for_progress().await?;
     ensure!(volume.is_connected(lab), "the downgrade disconnected {}", volume.id);
     volume.stage(lab).await?;
-    retry("unpublish", || csi.unpublish(unpublish(&volume.id, "node-c"))).await?;
-    retry("delete", || csi.delete(delete(&volume.id))).await?;
+    retry("unpublish", || csi.unpublish(&volume.id, "node-c")).await?;
+    retry("delete", || csi.delete(&volume.id)).await?;
     replace_server(lab, new).await
 }
 

@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
-use tests::requests::{publish, retry};
+use tests::requests::retry;
 use tests::{Lab, tools};
 
 use crate::files::{count_attachments, unpack};
@@ -31,7 +31,7 @@ async fn each_entry_is_undeleted_with_its_data_and_its_limits() -> Result<()> {
         for (id, number) in [(WITH_CLAIM, "e"), (WITHOUT_CLAIM, "f"), (HALF_UNDELETED, "11")] {
             ctl_eventually_ok(lab, &["undelete-volume", "default", id]).await?;
             ctl_eventually_ok(lab, &["undelete-volume", "default", id, "--finish"]).await?;
-            retry("publish", || csi.publish(publish(id, "node-c"))).await?;
+            retry("publish", || csi.publish(id, "node-c")).await?;
             let data = fs::read(lab.directory().join(format!("appliance/storage-pool/rds-csi/{id}.img")))?;
             ensure!(
                 data.starts_with(format!("volume {number}, wednesday").as_bytes()),

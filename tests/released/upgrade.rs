@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tests::connected::ConnectedVolume;
-use tests::requests::{PATIENCE_MS, delete, eventually, retry, unpublish};
+use tests::requests::{PATIENCE_MS, eventually, retry};
 use tests::{Lab, tools};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
@@ -100,7 +100,7 @@ pub(crate) async fn expect_downgrade_refused(
 pub(crate) async fn expect_node_works(lab: &Lab, controller: &str, node: &str) -> Result<()> {
     let csi = lab.csi(controller)?;
     let volume = ConnectedVolume::create(lab, &csi, &format!("{controller}-{node}"), node).await?;
-    retry("unpublish", || csi.unpublish(unpublish(&volume.id, node))).await?;
+    retry("unpublish", || csi.unpublish(&volume.id, node)).await?;
     ensure!(!volume.is_connected(lab), "still connected to {node} after an acknowledged unpublish");
-    retry("delete", || csi.delete(delete(&volume.id))).await.map(drop)
+    retry("delete", || csi.delete(&volume.id)).await.map(drop)
 }

@@ -1,14 +1,12 @@
 //! The driver in the guest: one controller, the server's program and a node plugin, called as Kubernetes calls them.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use anyhow::{Context, Result};
-use lab::dev::requests::{create, node_publish, node_unpublish, publish, stage, unpublish, unstage};
+use anyhow::Result;
+use csi_client::{CreateOptions, Csi, Kubelet, Volume, create, rwx_block};
 use lab::dev::{Appliance, Cluster, STORAGE_SERVER};
-use proto::csi::v1::CreateVolumeRequest;
-use tests::Csi;
-use tests::requests::retry;
+use tests::requests::{created, retry};
 
 use crate::guest::sh;
 use crate::load::volume_bytes;
@@ -22,12 +20,7 @@ const NODE: &str = "node-a";
 pub(crate) struct Driver {
     cluster: Cluster,
     csi: Csi,
-    attached: Vec<String>,
-}
-
-/// The staging path and the pod's device.
-fn paths(volume: &str) -> [PathBuf; 2] {
-    ["staging", "device"].map(|name| Path::new(DIRECTORY).join(volume).join(name))
+    attached: Vec<Kubelet>,
 }
 
 impl Driver {
@@ -51,49 +44,37 @@ impl Driver {
             cluster.start(&name)?;
             cluster.wait_until_ready(&name).await?;
         }
-        let controller = &cluster.controllers()[0];
-        let csi = Csi::new(cluster.csi_controller(controller)?, cluster.csi_identity(controller)?);
+        let csi = cluster.csi(&cluster.controllers()[0])?;
         Ok(Self { cluster, csi, attached: Vec::new() })
     }
 
     /// Replaces the attached volumes by new ones, and returns their devices.
     pub(crate) async fn new_volumes(&mut self, count: usize, is_preallocated: bool) -> Result<Vec<PathBuf>> {
         self.detach().await?;
-        let (mut node, mut devices) = (self.cluster.csi_node(NODE)?, Vec::new());
         for index in 0..count {
-            let request = CreateVolumeRequest {
-                parameters: [("preallocated".to_owned(), is_preallocated.to_string())].into(),
-                ..create(&format!("{is_preallocated}-{count}-{index}"), volume_bytes(count).try_into()?)
-            };
-            let volume =
-                retry("create", || self.csi.create(request.clone())).await?.volume.context("no volume")?;
-            let (id, context) = (volume.volume_id, volume.volume_context);
-            let published =
-                retry("attach", || self.csi.publish(publish(&id, NODE, &context))).await?.publish_context;
-            let [staging, device] = paths(&id);
-            fs::create_dir_all(&staging)?;
-            node.node_stage_volume(stage(&id, &staging, &published, &context)).await?;
-            node.node_publish_volume(node_publish(&id, &staging, &device, &published, &context)).await?;
-            self.attached.push(id);
-            devices.push(device);
+            let request =
+                create(&format!("{is_preallocated}-{count}-{index}"), volume_bytes(count).try_into()?)
+                    .with_parameters(&[("preallocated", &is_preallocated.to_string())]);
+            let volume = Volume::new(created(&self.csi, request).await?, rwx_block());
+            let published = retry("attach", || self.csi.publish_with(&volume, NODE)).await?;
+            let kubelet = self.cluster.kubelet(NODE, &volume)?.within(Kubelet::TIMEOUT);
+            kubelet.start_pod(&published).await?;
+            self.attached.push(kubelet);
         }
-        Ok(devices)
+        Ok(self.attached.iter().map(|kubelet| kubelet.target.clone()).collect())
     }
 
     pub(crate) async fn snapshot(&self) -> Result<()> {
-        for id in &self.attached {
-            retry("snapshot", || self.csi.snapshot(id, id)).await?;
+        for Kubelet { volume, .. } in &self.attached {
+            retry("snapshot", || self.csi.snapshot(&volume.id, &volume.id)).await?;
         }
         Ok(())
     }
 
     async fn detach(&mut self) -> Result<()> {
-        let mut node = self.cluster.csi_node(NODE)?;
-        for id in self.attached.drain(..) {
-            let [staging, device] = paths(&id);
-            node.node_unpublish_volume(node_unpublish(&id, &device)).await?;
-            node.node_unstage_volume(unstage(&id, &staging)).await?;
-            retry("detach", || self.csi.unpublish(unpublish(&id, NODE))).await?;
+        for kubelet in self.attached.drain(..) {
+            kubelet.end_pod().await?;
+            retry("detach", || self.csi.unpublish(&kubelet.volume.id, NODE)).await?;
         }
         Ok(())
     }

@@ -7,12 +7,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use proto::csi::v1::{ControllerGetVolumeRequest, ControllerGetVolumeResponse};
+use csi_client::{Csi, create};
+use proto::csi::v1::ControllerGetVolumeResponse;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::requests::{MIB, create, publish, retry, unpublish, volume_id};
-use crate::{Csi, Lab};
+use crate::Lab;
+use crate::requests::{MIB, retry};
 
 /// Number of clients. Each uses its own volumes.
 const CALLERS: usize = 6;
@@ -81,7 +82,7 @@ impl Callers {
             slowest = slowest.max(caller.slowest);
             for (id, node) in caller.acknowledged {
                 for csi in &self.replicas {
-                    expect_published(&id, node, retry("get", || csi.get(get(&id))).await)?;
+                    expect_published(&id, node, retry("get", || csi.get(&id)).await)?;
                 }
             }
         }
@@ -137,7 +138,7 @@ impl Caller {
             let name = format!("caller-{}-volume-{count}", self.number);
             let csi = self.next();
             let answer = self.timed(retry("create", || csi.create(create(&name, MIB)))).await?;
-            self.acknowledged.insert(volume_id(answer), None);
+            self.acknowledged.insert(answer.volume_id, None);
             return Ok(());
         }
         let csi = self.next();
@@ -147,9 +148,8 @@ impl Caller {
         let now = match node {
             None => {
                 let node = if self.steps.is_multiple_of(3) { "node-a" } else { "node-b" };
-                let answer = self.timed(retry("publish", || csi.publish(publish(&id, node)))).await?;
-                let generation: u64 =
-                    answer.publish_context.get("generation").context("no generation")?.parse()?;
+                let answer = self.timed(retry("publish", || csi.publish(&id, node))).await?;
+                let generation: u64 = answer.get("generation").context("no generation")?.parse()?;
                 let before = self.generations.insert(id.clone(), generation);
                 ensure!(
                     before.is_none_or(|before| before < generation),
@@ -158,19 +158,15 @@ impl Caller {
                 Some(node)
             }
             Some(node) => {
-                self.timed(retry("unpublish", || csi.unpublish(unpublish(&id, node)))).await?;
+                self.timed(retry("unpublish", || csi.unpublish(&id, node))).await?;
                 None
             }
         };
         self.acknowledged.insert(id.clone(), now);
         let csi = self.next();
-        let found = self.timed(retry("get", || csi.get(get(&id)))).await;
+        let found = self.timed(retry("get", || csi.get(&id))).await;
         expect_published(&id, now, found)
     }
-}
-
-fn get(id: &str) -> ControllerGetVolumeRequest {
-    ControllerGetVolumeRequest { volume_id: id.to_owned() }
 }
 
 /// Fails unless the read returns what was acknowledged.

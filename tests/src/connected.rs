@@ -1,17 +1,11 @@
 //! A volume that is staged on a node.
 
-use std::fs;
-use std::time::Duration;
-
-use anyhow::{Context as _, Result, ensure};
-use lab::dev::requests::{Context, stage, with_timeout};
-
+use anyhow::{Result, ensure};
+use csi_client::{Context, Csi, Kubelet, Volume, create};
 use proto::csi::v1::CreateVolumeRequest;
 
-use crate::requests::{MIB, create, publish, retry};
-use crate::{Csi, Lab};
-
-const NODE_MS: u64 = 10_000;
+use crate::Lab;
+use crate::requests::{MIB, retry};
 
 /// An RWX block volume on the fake fabric, published to a node and staged there.
 #[derive(Debug)]
@@ -32,10 +26,10 @@ impl ConnectedVolume {
     }
 
     pub async fn requested(lab: &Lab, csi: &Csi, request: CreateVolumeRequest, node: &str) -> Result<Self> {
-        let created = retry("create", || csi.create(request.clone())).await?.volume.context("no volume")?;
-        let (id, context) = (created.volume_id, created.volume_context);
-        let published = retry("publish", || csi.publish(publish(&id, node))).await?.publish_context;
-        let volume = Self { id, node: node.to_owned(), published, context };
+        let created = retry("create", || csi.create(request.clone())).await?;
+        let id = created.volume_id;
+        let published = retry("publish", || csi.publish(&id, node)).await?;
+        let volume = Self { id, node: node.to_owned(), published, context: created.volume_context };
         volume.stage(lab).await?;
         ensure!(volume.is_connected(lab), "staged, but not connected");
         Ok(volume)
@@ -43,16 +37,12 @@ impl ConnectedVolume {
 
     /// Stages the volume. This also succeeds if it is staged already.
     pub async fn stage(&self, lab: &Lab) -> Result<()> {
-        let staging = lab.state_directory(&self.node).join("kubelet").join(&self.id);
-        fs::create_dir_all(&staging)?;
-        let node = lab.csi_node(&self.node)?;
-        retry("stage", || {
-            let request = stage(&self.id, &staging, &self.published, &self.context);
-            let mut node = node.clone();
-            async move { node.node_stage_volume(with_timeout(Duration::from_millis(NODE_MS), request)).await }
-        })
-        .await
-        .map(drop)
+        let kubelet = self.kubelet(lab)?;
+        retry("stage", || kubelet.stage(&self.published)).await
+    }
+
+    pub fn kubelet(&self, lab: &Lab) -> Result<Kubelet> {
+        lab.kubelet(&self.node, &Volume { context: self.context.clone(), ..Volume::rwx_block(&self.id) })
     }
 
     /// Whether the volume is connected on the node.

@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use commands::certificates::CertificateFiles;
+use csi_client::with_timeout;
 use lab::dev::{Cluster, ClusterBuilder};
 use lab::http;
 use proto::operator::v1::{ListVolumesRequest, Volume};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
-use crate::Csi;
 use crate::appliance::Appliance;
 use crate::lost_ledger::wipe;
-use crate::requests::{PATIENCE_MS, eventually, with_timeout};
+use crate::requests::{PATIENCE_MS, eventually};
 
 /// Number of clusters that run at the same time. Each has six processes that write to the same disk.
 const CLUSTERS_AT_ONCE: usize = 3;
@@ -79,10 +79,6 @@ impl Lab {
             let shown = lines.get(lines.len().saturating_sub(LOG_LINES_SHOWN)..).unwrap_or_default();
             println!("--- the end of {name}'s log\n{}", shown.join("\n"));
         }
-    }
-
-    pub fn csi(&self, name: &str) -> Result<Csi> {
-        Ok(Csi::new(self.csi_controller(name)?, self.csi_identity(name)?))
     }
 
     /// The name of the leader.

@@ -1,8 +1,7 @@
 //! Shared code of the end-to-end tests, which are in the directories beside this one.
 //!
 //! - [`Lab`]: a cluster of real processes for one test
-//! - [`Csi`]: client for a replica's CSI services
-//! - [`requests`]: CSI requests, and retries like those of the sidecars
+//! - [`requests`]: retries of the calls of `csi_client`, and checks of their answers
 //! - [`callers`]: load that checks its acknowledgements
 //! - [`ConnectedVolume`](connected::ConnectedVolume): a volume that is staged on a node
 //! - [`ctl`]: runs `rds-csi ctl`
@@ -15,8 +14,6 @@
 pub mod appliance;
 pub mod callers;
 pub mod connected;
-pub mod copies;
-mod csi;
 pub mod ctl;
 pub mod kubernetes;
 mod lab;
@@ -27,6 +24,5 @@ pub mod server;
 pub mod tools;
 pub mod vm;
 
-pub use csi::Csi;
 pub use lab::{Lab, SERVER_NAME, tls_channel};
 pub use lost_ledger::lose_everything;

@@ -5,12 +5,13 @@ use std::path::{Path, absolute};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use csi_client::{CreateOptions, Csi, create};
 use lab::dev::{Appliance, Cluster};
 use serde_json::Value;
 use tests::ctl::ctl_ok;
-use tests::requests::{MIB, create, eventually_within, retry_for, volume_id};
+use tests::requests::{MIB, eventually_within, retry_for};
+use tests::tools;
 use tests::vm::{Artifacts, DebianMachine, Port, Role};
-use tests::{Csi, tools};
 
 use crate::{PORT, expect, expect_unchanged, here};
 
@@ -287,14 +288,12 @@ pub(crate) async fn switch_over(cluster: &Cluster, pool: &str, primary: &str) ->
 }
 
 pub(crate) fn csi(cluster: &Cluster) -> Result<Csi> {
-    let controller = &cluster.controllers()[0];
-    Ok(Csi::new(cluster.csi_controller(controller)?, cluster.csi_identity(controller)?))
+    cluster.csi(&cluster.controllers()[0])
 }
 
 /// Returns its ID.
 pub(crate) async fn create_volume(cluster: &Cluster, pool: &str, name: &str) -> Result<String> {
     let csi = csi(cluster)?;
-    let mut request = create(name, MIB);
-    request.parameters.insert("pools".to_owned(), pool.to_owned());
-    retry_for(PATIENCE_MS, "create", || csi.create(request.clone())).await.map(volume_id)
+    let request = create(name, MIB).with_parameters(&[("pools", pool)]);
+    Ok(retry_for(PATIENCE_MS, "create", || csi.create(request.clone())).await?.volume_id)
 }

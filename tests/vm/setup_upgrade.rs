@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use lab::dev::{Appliance, Cluster};
-use tests::requests::{publish, retry_for};
+use tests::requests::retry_for;
 use tests::tools;
 use tests::vm::DebianMachine;
 
@@ -99,7 +99,7 @@ pub(crate) async fn run(commit: &str, pass: impl Fn(&str)) -> Result<()> {
 
 async fn attach_new_volume(cluster: &Cluster, pool: &str, name: &str) -> Result<()> {
     let (volume, csi) = (create_volume(cluster, pool, &format!("{name}-{pool}")).await?, csi(cluster)?);
-    retry_for(PATIENCE_MS, "publish", || csi.publish(publish(&volume, "node-a"))).await.map(drop)
+    retry_for(PATIENCE_MS, "publish", || csi.publish(&volume, "node-a")).await.map(drop)
 }
 
 /// The machine `node` connects in place of the cluster's simulated node.

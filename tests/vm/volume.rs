@@ -1,24 +1,15 @@
 //! A volume in a test case, with the CSI calls of the sidecars and kubelet.
 
 use std::collections::BTreeMap;
-use std::future::Future;
-use std::time::Duration;
+use std::ops::Deref;
 
-use anyhow::{Context, Result, bail, ensure};
-use proto::csi::v1::volume_capability::access_mode::Mode;
-use proto::csi::v1::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
-use proto::csi::v1::{
-    CapacityRange, ControllerExpandVolumeRequest, ControllerPublishVolumeRequest, CreateVolumeRequest,
-    NodeExpandVolumeRequest, NodePublishVolumeRequest, NodeStageVolumeRequest, NodeUnpublishVolumeRequest,
-    NodeUnstageVolumeRequest, VolumeCapability, VolumeContentSource,
-};
+use anyhow::{Context, Result, ensure};
+use csi_client::{CreateOptions, Kubelet, block, create, file_system, read_only, rwx_block};
+use proto::csi::v1::{CreateVolumeRequest, VolumeCapability, VolumeContentSource};
 use serde_json::{Value, json};
-use tests::requests::{MIB, create, delete, retry_for, unpublish, with_timeout};
+use tests::requests::{MIB, retry_for};
 use tests::vm::{POOL, VmLab};
 use tonic::{Code, Status};
-
-/// Time limit of a call to a node: kubelet's. Formatting takes seconds under emulation.
-const CALL_MS: u64 = 120_000;
 
 /// How long a call is retried while it fails with transient errors.
 const RETRY_MS: u64 = 120_000;
@@ -35,18 +26,11 @@ pub(crate) enum Kind {
 
 impl Kind {
     fn capability(self) -> VolumeCapability {
-        let mount = |fs_type: &str| {
-            AccessType::Mount(MountVolume { fs_type: fs_type.to_owned(), ..MountVolume::default() })
-        };
-        let (access_type, mode) = match self {
-            Self::Ext4 => (mount("ext4"), Mode::SingleNodeWriter),
-            Self::Xfs => (mount("xfs"), Mode::SingleNodeWriter),
-            Self::Block => (AccessType::Block(BlockVolume {}), Mode::SingleNodeWriter),
-            Self::SharedBlock => (AccessType::Block(BlockVolume {}), Mode::MultiNodeMultiWriter),
-        };
-        VolumeCapability {
-            access_mode: Some(AccessMode { mode: mode.into() }),
-            access_type: Some(access_type),
+        match self {
+            Self::Ext4 => file_system("ext4"),
+            Self::Xfs => file_system("xfs"),
+            Self::Block => block(),
+            Self::SharedBlock => rwx_block(),
         }
     }
 
@@ -61,12 +45,18 @@ impl Kind {
 
 #[derive(Debug)]
 pub(crate) struct Volume {
-    pub(crate) id: String,
+    created: csi_client::Volume,
     kind: Kind,
-    capability: VolumeCapability,
-    context: BTreeMap<String, String>,
     /// Publish contexts by node.
-    attached: BTreeMap<String, BTreeMap<String, String>>,
+    attached: BTreeMap<String, csi_client::Context>,
+}
+
+impl Deref for Volume {
+    type Target = csi_client::Volume;
+
+    fn deref(&self) -> &Self::Target {
+        &self.created
+    }
 }
 
 impl Volume {
@@ -77,10 +67,7 @@ impl Volume {
         kind: Kind,
         parameters: &[(&str, &str)],
     ) -> Result<Self> {
-        let parameters =
-            parameters.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-        Self::requested(lab, kind, CreateVolumeRequest { parameters, ..create(name, kind.size_bytes()) })
-            .await
+        Self::requested(lab, kind, create(name, kind.size_bytes()).with_parameters(parameters)).await
     }
 
     /// As Kubernetes has it for a block volume of the usual size.
@@ -108,15 +95,7 @@ impl Volume {
         kind: Kind,
         source: VolumeContentSource,
     ) -> Result<Self> {
-        Self::requested(
-            lab,
-            kind,
-            CreateVolumeRequest {
-                volume_content_source: Some(source),
-                ..create(name, 2 * kind.size_bytes())
-            },
-        )
-        .await
+        Self::requested(lab, kind, create(name, 2 * kind.size_bytes()).with_source(source)).await
     }
 
     /// A copy of the source's size in this pool.
@@ -127,13 +106,8 @@ impl Volume {
         kind: Kind,
         source: VolumeContentSource,
     ) -> Result<Self> {
-        let parameters = [("pools".to_owned(), pool.to_owned())].into();
-        Self::requested(
-            lab,
-            kind,
-            CreateVolumeRequest { parameters, volume_content_source: Some(source), ..create(name, 0) },
-        )
-        .await
+        Self::requested(lab, kind, create(name, 0).with_parameters(&[("pools", pool)]).with_source(source))
+            .await
     }
 
     /// Restores a snapshot as ReadOnlyMany.
@@ -143,9 +117,7 @@ impl Volume {
         kind: Kind,
         source: VolumeContentSource,
     ) -> Result<Self> {
-        let access_mode = Some(AccessMode { mode: Mode::MultiNodeReaderOnly.into() });
-        let request = CreateVolumeRequest { volume_content_source: Some(source), ..create(name, 0) };
-        Self::requested_as(lab, kind, VolumeCapability { access_mode, ..kind.capability() }, request).await
+        Self::requested_as(lab, kind, read_only(kind.capability()), create(name, 0).with_source(source)).await
     }
 
     pub(crate) async fn requested(lab: &VmLab, kind: Kind, request: CreateVolumeRequest) -> Result<Self> {
@@ -159,16 +131,9 @@ impl Volume {
         request: CreateVolumeRequest,
     ) -> Result<Self> {
         let controller = lab.controller()?;
-        let request = CreateVolumeRequest { volume_capabilities: vec![capability.clone()], ..request };
-        let created = retry("create", || controller.create(request.clone())).await?;
-        let volume = created.volume.context("the response to CreateVolume has no volume")?;
-        Ok(Self {
-            id: volume.volume_id,
-            kind,
-            capability,
-            context: volume.volume_context,
-            attached: BTreeMap::new(),
-        })
+        let request = request.with_capability(capability.clone());
+        let reply = retry("create", || controller.create(request.clone())).await?;
+        Ok(Self { created: csi_client::Volume::new(reply, capability), kind, attached: BTreeMap::new() })
     }
 
     /// The staging path.
@@ -194,66 +159,52 @@ impl Volume {
         format!("{POOL}{}/{}.img", self.context["volumePath"], self.id)
     }
 
-    fn attachment(&self, node: &str) -> ControllerPublishVolumeRequest {
-        ControllerPublishVolumeRequest {
-            volume_id: self.id.clone(),
-            node_id: node.to_owned(),
-            volume_capability: Some(self.capability.clone()),
-            volume_context: self.context.clone(),
-            ..ControllerPublishVolumeRequest::default()
-        }
-    }
-
     /// `ControllerPublishVolume` without retries.
     pub(crate) async fn try_attach(&self, lab: &VmLab, node: &str) -> Result<Result<(), Status>> {
-        Ok(lab.controller()?.publish(self.attachment(node)).await.map(drop))
+        Ok(lab.controller()?.publish_with(self, node).await.map(drop))
     }
 
     /// `ControllerPublishVolume` with retries.
     pub(crate) async fn attach(&mut self, lab: &VmLab, node: &str) -> Result<()> {
         let controller = lab.controller()?;
-        let request = self.attachment(node);
-        let published = retry("attach", || controller.publish(request.clone())).await?;
-        self.attached.insert(node.to_owned(), published.publish_context);
+        let published = retry("attach", || controller.publish_with(&self.created, node)).await?;
+        self.attached.insert(node.to_owned(), published);
         Ok(())
     }
 
     /// `ControllerUnpublishVolume`.
     pub(crate) async fn detach(&mut self, lab: &VmLab, node: &str) -> Result<()> {
         let controller = lab.controller()?;
-        retry("detach", || controller.unpublish(unpublish(&self.id, node))).await?;
+        retry("detach", || controller.unpublish(&self.id, node)).await?;
         self.attached.remove(node);
         Ok(())
     }
 
-    pub(crate) fn publish_context(&self, node: &str) -> Result<BTreeMap<String, String>> {
+    pub(crate) fn publish_context(&self, node: &str) -> Result<csi_client::Context> {
         self.attached.get(node).cloned().with_context(|| format!("{} is not attached to {node}", self.id))
     }
 
-    /// Prepares `NodeStageVolume`. Like kubelet, it creates the directory first.
-    async fn stage_call(&self, lab: &VmLab, node: &str) -> Result<impl AsyncFn() -> Result<(), Status>> {
-        lab.guest(node)?.run(&["mkdir", "-p", &self.staging()]).await?;
-        let request = NodeStageVolumeRequest {
-            volume_id: self.id.clone(),
-            publish_context: self.publish_context(node)?,
-            staging_target_path: self.staging(),
-            volume_capability: Some(self.capability.clone()),
-            volume_context: self.context.clone(),
-            ..NodeStageVolumeRequest::default()
-        };
-        let client = lab.csi_node(node)?;
-        Ok(async move || client.clone().node_stage_volume(limited(request.clone())).await.map(drop))
+    fn kubelet(&self, lab: &VmLab, node: &str) -> Result<Kubelet> {
+        Ok(Kubelet {
+            plugin: lab.csi_node(node)?,
+            volume: self.created.clone(),
+            staging: self.staging().into(),
+            target: self.target().into(),
+        })
     }
 
-    /// `NodeStageVolume` without retries.
+    /// `NodeStageVolume` without retries. Like kubelet, it creates the directory first.
     pub(crate) async fn try_stage(&self, lab: &VmLab, node: &str) -> Result<Result<(), Status>> {
-        Ok(self.stage_call(lab, node).await?().await)
+        lab.guest(node)?.run(&["mkdir", "-p", &self.staging()]).await?;
+        Ok(self.kubelet(lab, node)?.stage(&self.publish_context(node)?).await)
     }
 
-    /// `NodeStageVolume` with retries.
+    /// The same with retries.
     pub(crate) async fn stage(&self, lab: &VmLab, node: &str) -> Result<()> {
-        let call = self.stage_call(lab, node).await?;
-        retry("stage", || call()).await
+        lab.guest(node)?.run(&["mkdir", "-p", &self.staging()]).await?;
+        let kubelet = self.kubelet(lab, node)?;
+        let published = self.publish_context(node)?;
+        retry("stage", || kubelet.stage(&published)).await
     }
 
     /// `NodePublishVolume` with retries. Like kubelet, it creates the parent directory first.
@@ -261,51 +212,26 @@ impl Volume {
         let target = self.target();
         let parent = target.rsplit_once('/').map_or("/", |(parent, _)| parent);
         lab.guest(node)?.run(&["mkdir", "-p", parent]).await?;
-        let request = NodePublishVolumeRequest {
-            volume_id: self.id.clone(),
-            publish_context: self.publish_context(node)?,
-            staging_target_path: self.staging(),
-            target_path: target,
-            volume_capability: Some(self.capability.clone()),
-            volume_context: self.context.clone(),
-            ..NodePublishVolumeRequest::default()
-        };
-        let client = lab.csi_node(node)?;
-        retry("publish", || {
-            let (mut client, request) = (client.clone(), limited(request.clone()));
-            async move { client.node_publish_volume(request).await.map(drop) }
-        })
-        .await
+        let kubelet = self.kubelet(lab, node)?;
+        let published = self.publish_context(node)?;
+        retry("publish", || kubelet.publish(&published)).await
     }
 
     /// `NodeUnpublishVolume` with retries.
     pub(crate) async fn unpublish(&self, lab: &VmLab, node: &str) -> Result<()> {
-        let request = NodeUnpublishVolumeRequest { volume_id: self.id.clone(), target_path: self.target() };
-        let client = lab.csi_node(node)?;
-        retry("unpublish", || {
-            let (mut client, request) = (client.clone(), limited(request.clone()));
-            async move { client.node_unpublish_volume(request).await.map(drop) }
-        })
-        .await
-    }
-
-    /// Prepares `NodeUnstageVolume`.
-    fn unstage_call(&self, lab: &VmLab, node: &str) -> Result<impl AsyncFn() -> Result<(), Status>> {
-        let request =
-            NodeUnstageVolumeRequest { volume_id: self.id.clone(), staging_target_path: self.staging() };
-        let client = lab.csi_node(node)?;
-        Ok(async move || client.clone().node_unstage_volume(limited(request.clone())).await.map(drop))
+        let kubelet = self.kubelet(lab, node)?;
+        retry("unpublish", || kubelet.unpublish()).await
     }
 
     /// `NodeUnstageVolume` without retries.
     pub(crate) async fn try_unstage(&self, lab: &VmLab, node: &str) -> Result<Result<(), Status>> {
-        Ok(self.unstage_call(lab, node)?().await)
+        Ok(self.kubelet(lab, node)?.unstage().await)
     }
 
     /// `NodeUnstageVolume` with retries.
     pub(crate) async fn unstage(&self, lab: &VmLab, node: &str) -> Result<()> {
-        let call = self.unstage_call(lab, node)?;
-        retry("unstage", || call()).await
+        let kubelet = self.kubelet(lab, node)?;
+        retry("unstage", || kubelet.unstage()).await
     }
 
     /// Attaches, stages and publishes the volume.
@@ -370,15 +296,9 @@ impl Volume {
 
     /// `ControllerExpandVolume`.
     pub(crate) async fn grow_export(&self, lab: &VmLab, size_bytes: i64) -> Result<()> {
-        let range = Some(CapacityRange { required_bytes: size_bytes, limit_bytes: 0 });
         let controller = lab.controller()?;
-        let request = ControllerExpandVolumeRequest {
-            volume_id: self.id.clone(),
-            capacity_range: range,
-            volume_capability: Some(self.capability.clone()),
-            ..ControllerExpandVolumeRequest::default()
-        };
-        let expanded = retry("expand", || controller.expand(request.clone())).await?;
+        let expand = || controller.expand_with(&self.id, size_bytes, Some(self.capability.clone()));
+        let expanded = retry("expand", expand).await?;
         ensure!(expanded.node_expansion_required, "the response does not require an expansion on the node");
         Ok(())
     }
@@ -386,35 +306,18 @@ impl Volume {
     /// `ControllerExpandVolume` and `NodeExpandVolume`.
     pub(crate) async fn grow(&self, lab: &VmLab, node: &str, size_bytes: i64) -> Result<()> {
         self.grow_export(lab, size_bytes).await?;
-        let range = Some(CapacityRange { required_bytes: size_bytes, limit_bytes: 0 });
-        let request = NodeExpandVolumeRequest {
-            volume_id: self.id.clone(),
-            volume_path: self.target(),
-            staging_target_path: self.staging(),
-            capacity_range: range,
-            volume_capability: Some(self.capability.clone()),
-            ..NodeExpandVolumeRequest::default()
-        };
-        let client = lab.csi_node(node)?;
-        retry("expand on the node", || {
-            let (mut client, request) = (client.clone(), limited(request.clone()));
-            async move { client.node_expand_volume(request).await.map(drop) }
-        })
-        .await
+        let kubelet = self.kubelet(lab, node)?;
+        retry("expand on the node", || kubelet.expand(size_bytes)).await
     }
 
     /// `DeleteVolume`. Fails if the target still exports the volume.
     pub(crate) async fn delete(self, lab: &VmLab) -> Result<()> {
         let controller = lab.controller()?;
-        retry("delete", || controller.delete(delete(&self.id))).await?;
+        retry("delete", || controller.delete(&self.id)).await?;
         let exported = lab.target().run(&["ls", "/sys/kernel/config/nvmet/subsystems"]).await?;
         ensure!(!exported.contains(&self.id), "{} is still exported", self.id);
         Ok(())
     }
-}
-
-fn limited<T>(message: T) -> tonic::Request<T> {
-    with_timeout(Duration::from_millis(CALL_MS), message)
 }
 
 /// Retries a call like kubelet until it succeeds. An error that is not transient is returned.
@@ -427,10 +330,5 @@ where
 
 /// Fails unless the answer is FAILED_PRECONDITION and its message contains all `words`.
 pub(crate) fn expect_refused<T: std::fmt::Debug>(answer: Result<T, Status>, words: &[&str]) -> Result<()> {
-    let Err(status) = &answer else { bail!("expected FAILED_PRECONDITION, got {answer:?}") };
-    ensure!(status.code() == Code::FailedPrecondition, "expected FAILED_PRECONDITION, got {status}");
-    for word in words {
-        ensure!(status.message().contains(word), "the message does not contain {word:?}: {status}");
-    }
-    Ok(())
+    tests::requests::expect_refused(answer, Code::FailedPrecondition, words)
 }

@@ -1,16 +1,20 @@
 //! The CSI requests that Kubernetes' sidecars send to a controller.
 
-use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::time::Duration;
 
+use csi_client::{
+    Context, CreateOptions, Csi, Volume, context, create, file_system, of_snapshot, of_volume, read_only,
+    rwx_block,
+};
+use futures::TryFutureExt;
 use invariants::history::{Request, VolumeRead};
 use proto::csi::v1;
-use proto::csi::v1::controller_server::Controller;
-use proto::csi::v1::group_controller_server::GroupController;
-use proto::csi::v1::volume_capability::access_mode::Mode;
-use proto::csi::v1::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
-use proto::csi::v1::volume_content_source as content;
+use proto::csi::v1::controller_server::ControllerServer;
+use proto::csi::v1::group_controller_server::GroupControllerServer;
 use state_machine::{AttachmentPhase, Generation, NodeId, SnapshotId, Source, VolumeId};
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
 use tonic::{Code, Status};
 
 use super::faults::CrashPoint;
@@ -47,7 +51,7 @@ impl Claim {
     }
 
     /// The parameters of its StorageClass.
-    fn class(&self, world: &World) -> BTreeMap<String, String> {
+    fn class(&self, world: &World) -> Context {
         let draw = self.name.bytes().map(usize::from).sum::<usize>();
         let skipped = usize::from(world.features.has(Feature::ListOfAppliances));
         let pools = match self.pool {
@@ -65,14 +69,14 @@ impl Claim {
         if has_only_linux && draw % 3 == 0 {
             parameters.push(("trashSeconds", "60"));
         }
-        parameters.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+        context(&parameters)
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Published {
     pub(crate) generation: Generation,
-    pub(crate) context: BTreeMap<String, String>,
+    pub(crate) context: Context,
 }
 
 /// Whether a controller's answer with this code means that the request had no effect, and that a retry cannot succeed.
@@ -100,56 +104,42 @@ pub fn is_final(request: &Request, code: Code) -> bool {
     }
 }
 
-pub(crate) fn request<T>(message: T, timeout: Duration) -> tonic::Request<T> {
-    let mut request = tonic::Request::new(message);
-    request.set_timeout(timeout);
-    request
+/// The client of a CSI service that runs in the caller's process.
+pub(crate) fn connect<S>(server: S) -> Csi
+where
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible, Future: Send>,
+    S: Clone + Send + Sync + 'static,
+{
+    let call = move |request| server.clone().call(request).map_err(|never| match never {});
+    Csi::new(proto::Channel::new(move |request| Box::pin(call(request))))
 }
 
 pub(crate) fn capability(shared: bool) -> v1::VolumeCapability {
-    let (mode, access_type) = if shared {
-        (Mode::MultiNodeMultiWriter, AccessType::Block(BlockVolume {}))
-    } else {
-        (Mode::SingleNodeWriter, AccessType::Mount(MountVolume::default()))
-    };
-    v1::VolumeCapability {
-        access_mode: Some(AccessMode { mode: mode.into() }),
-        access_type: Some(access_type),
-    }
-}
-
-fn capacity(bytes: u64) -> Option<v1::CapacityRange> {
-    Some(v1::CapacityRange { required_bytes: i64::try_from(bytes).unwrap_or(i64::MAX), limit_bytes: 0 })
-}
-
-fn content_source(source: Source) -> v1::VolumeContentSource {
-    let source = match source {
-        Source::Volume(id) => content::Type::Volume(content::VolumeSource { volume_id: id.to_string() }),
-        Source::Snapshot(id) => {
-            content::Type::Snapshot(content::SnapshotSource { snapshot_id: id.to_string() })
-        }
-    };
-    v1::VolumeContentSource { r#type: Some(source) }
+    if shared { rwx_block() } else { file_system("") }
 }
 
 impl Replica {
+    fn csi(&self) -> Csi {
+        connect(ControllerServer::new(self.core.service.clone())).within(DEADLINE)
+    }
+
+    fn csi_of_groups(&self) -> Csi {
+        connect(GroupControllerServer::new(self.core.service.clone())).within(DEADLINE)
+    }
+
     pub(crate) async fn create_volume(&self, claim: Claim) -> Result<(), Status> {
-        let (parameters, mut capability) = (claim.class(&self.world), capability(claim.shared));
+        let parameters = claim.class(&self.world);
         let Claim { name, size_bytes, shared, source, is_read_only, .. } = claim;
-        if is_read_only {
-            capability.access_mode = Some(AccessMode { mode: Mode::MultiNodeReaderOnly.into() });
-        }
-        let message = v1::CreateVolumeRequest {
-            name,
-            capacity_range: capacity(size_bytes),
-            volume_capabilities: vec![capability],
-            parameters,
-            volume_content_source: source.map(content_source),
-            ..Default::default()
-        };
-        let created = self.core.service.create_volume(request(message, DEADLINE)).await;
-        let created = created.inspect_err(|status| self.world.judge_refusal(status))?.into_inner();
-        let v1::Volume { volume_id, volume_context: context, .. } = created.volume.unwrap_or_default();
+        let access = if is_read_only { read_only(capability(shared)) } else { capability(shared) };
+        let mut request = create(&name, size_bytes.cast_signed()).with_capability(access);
+        request.parameters = parameters;
+        request.volume_content_source = source.map(|source| match source {
+            Source::Volume(id) => of_volume(id.as_str()),
+            Source::Snapshot(id) => of_snapshot(&id.to_string()),
+        });
+        let created =
+            self.csi().create(request).await.inspect_err(|status| self.world.judge_refusal(status))?;
+        let v1::Volume { volume_id, volume_context: context, .. } = created;
         let id = VolumeId::parse(&volume_id).expect("the response has an ID");
         self.world
             .objects()
@@ -163,19 +153,13 @@ impl Replica {
         if self.world.objects().abandon(id) {
             return Ok(());
         }
-        let message = v1::DeleteVolumeRequest { volume_id: id.to_string(), ..Default::default() };
-        self.core.service.delete_volume(request(message, DEADLINE)).await?;
+        self.csi().delete(id.as_str()).await?;
         self.world.objects().volumes.remove(id);
         Ok(())
     }
 
     pub(crate) async fn expand(&self, id: &VolumeId, size_bytes: u64) -> Result<(), Status> {
-        let message = v1::ControllerExpandVolumeRequest {
-            volume_id: id.to_string(),
-            capacity_range: capacity(size_bytes),
-            ..Default::default()
-        };
-        self.core.service.controller_expand_volume(request(message, DEADLINE)).await?;
+        self.csi().expand(id.as_str(), size_bytes.cast_signed()).await?;
         self.world.objects().volumes.entry(id.clone()).and_modify(|volume| volume.size_bytes = size_bytes);
         Ok(())
     }
@@ -188,14 +172,8 @@ impl Replica {
     ) -> Result<Published, Status> {
         self.before_admission(id.as_str(), node.as_str());
         self.world.objects().attachments.entry((id.clone(), node.clone())).or_default();
-        let message = v1::ControllerPublishVolumeRequest {
-            volume_id: id.to_string(),
-            node_id: node.to_string(),
-            volume_capability: Some(capability(shared)),
-            ..Default::default()
-        };
-        let response = self.core.service.controller_publish_volume(request(message, DEADLINE)).await?;
-        let context = response.into_inner().publish_context;
+        let volume = Volume { capability: capability(shared), ..Volume::rwx_block(id.as_str()) };
+        let context = self.csi().publish_with(&volume, node.as_str()).await?;
         let generation = context.get("generation").and_then(|text| text.parse().ok());
         let generation = Generation(generation.expect("the publish context has a generation"));
         self.world.objects().attachments.insert((id.clone(), node.clone()), Some(context.clone()));
@@ -217,12 +195,7 @@ impl Replica {
     }
 
     pub(crate) async fn unpublish(&self, id: &VolumeId, node: &NodeId) -> Result<(), Status> {
-        let message = v1::ControllerUnpublishVolumeRequest {
-            volume_id: id.to_string(),
-            node_id: node.to_string(),
-            ..Default::default()
-        };
-        self.core.service.controller_unpublish_volume(request(message, DEADLINE)).await?;
+        self.csi().unpublish(id.as_str(), node.as_str()).await?;
         self.world.objects().attachments.remove(&(id.clone(), node.clone()));
         Ok(())
     }
@@ -232,10 +205,9 @@ impl Replica {
         id: &VolumeId,
         timeout: Duration,
     ) -> Result<Option<VolumeRead>, Status> {
-        let message = v1::ControllerGetVolumeRequest { volume_id: id.to_string() };
-        let found = match self.core.service.controller_get_volume(request(message, timeout)).await {
+        let found = match self.csi().within(timeout).get(id.as_str()).await {
             Err(status) if status.code() == Code::NotFound => return Ok(None),
-            answer => answer?.into_inner(),
+            answer => answer?,
         };
         Ok(Some(VolumeRead {
             size_bytes: found.volume.unwrap_or_default().capacity_bytes.unsigned_abs(),
@@ -249,36 +221,22 @@ impl Replica {
         of: &VolumeId,
         reserved_percent: Option<u8>,
     ) -> Result<(), Status> {
-        let parameters = reserved_percent
-            .map(|share| ("reservedPercent".to_owned(), share.to_string()))
-            .into_iter()
-            .collect();
-        let message = v1::CreateSnapshotRequest {
-            name,
-            source_volume_id: of.to_string(),
-            parameters,
-            ..Default::default()
-        };
-        self.core.service.create_snapshot(request(message, DEADLINE)).await.map(drop)
+        let share = reserved_percent.map(|share| share.to_string());
+        let class = share.as_deref().map(|share| ("reservedPercent", share));
+        self.csi().snapshot_with(&name, of.as_str(), class.as_slice()).await.map(drop)
     }
 
     pub(crate) async fn create_group(&self, name: String, of: Vec<String>) -> Result<(), Status> {
-        let message =
-            v1::CreateVolumeGroupSnapshotRequest { name, source_volume_ids: of, ..Default::default() };
-        self.core.service.create_volume_group_snapshot(request(message, DEADLINE)).await.map(drop)
+        let volumes = Vec::from_iter(of.iter().map(String::as_str));
+        self.csi_of_groups().snapshot_group(&name, &volumes).await.map(drop)
     }
 
     /// Deletes a single snapshot or a group.
     pub(crate) async fn delete_snapshot(&self, id: &SnapshotId) -> Result<(), Status> {
-        let service = &self.core.service;
         if id.is_group() {
-            let message = v1::DeleteVolumeGroupSnapshotRequest {
-                group_snapshot_id: id.to_string(),
-                ..Default::default()
-            };
-            return service.delete_volume_group_snapshot(request(message, DEADLINE)).await.map(drop);
+            let group = v1::VolumeGroupSnapshot { group_snapshot_id: id.to_string(), ..Default::default() };
+            return self.csi_of_groups().delete_group(&group).await;
         }
-        let message = v1::DeleteSnapshotRequest { snapshot_id: id.to_string(), ..Default::default() };
-        service.delete_snapshot(request(message, DEADLINE)).await.map(drop)
+        self.csi().delete_snapshot(&id.to_string()).await
     }
 }

@@ -5,16 +5,15 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
+use csi_client::Csi;
 use lab::dev::Cluster;
-use proto::csi::v1::controller_client::ControllerClient;
-use proto::csi::v1::node_client::NodeClient;
 use proto::operator::v1::operator_client::OperatorClient;
 use rand::seq::SliceRandom;
 use tonic::transport::Channel;
 
 #[derive(Debug, Clone)]
 struct Controller {
-    csi: ControllerClient<Channel>,
+    csi: Csi,
     operator: OperatorClient<Channel>,
     socket: PathBuf,
 }
@@ -22,7 +21,7 @@ struct Controller {
 #[derive(Debug, Clone)]
 pub(super) struct Endpoints {
     controllers: BTreeMap<String, Controller>,
-    nodes: BTreeMap<String, NodeClient<Channel>>,
+    nodes: BTreeMap<String, Csi>,
     /// The parent of the nodes' kubelet directories.
     pub(super) kubelet: PathBuf,
 }
@@ -30,11 +29,12 @@ pub(super) struct Endpoints {
 impl Endpoints {
     pub(super) fn of(cluster: &Cluster) -> Result<Self> {
         let controller = |name: String| {
-            let (csi, operator) = (cluster.csi_controller(&name)?, cluster.operator(&name)?);
+            let csi = cluster.csi(&name)?;
+            let operator = cluster.operator(&name)?;
             let socket = cluster.csi_socket(&name);
             Ok((name, Controller { csi, operator, socket }))
         };
-        let node = |name: String| cluster.csi_node(&name).map(|client| (name, client));
+        let node = |name: String| cluster.csi(&name).map(|client| (name, client));
         Ok(Self {
             controllers: cluster.controllers().into_iter().map(controller).collect::<Result<_>>()?,
             nodes: cluster.nodes().into_iter().map(node).collect::<Result<_>>()?,
@@ -51,11 +51,7 @@ impl Endpoints {
     }
 
     /// The CSI Controller service of a random replica whose socket accepts connections, except `but`.
-    pub(super) fn any_csi(
-        &self,
-        random: &mut impl rand::Rng,
-        but: Option<&str>,
-    ) -> Option<(String, ControllerClient<Channel>)> {
+    pub(super) fn any_csi(&self, random: &mut impl rand::Rng, but: Option<&str>) -> Option<(String, Csi)> {
         let mut order: Vec<_> =
             self.controllers.iter().filter(|(name, _)| Some(name.as_str()) != but).collect();
         order.shuffle(random);
@@ -69,7 +65,7 @@ impl Endpoints {
         Ok(controller.operator.clone())
     }
 
-    pub(super) fn node(&self, name: &str) -> Result<NodeClient<Channel>> {
+    pub(super) fn node(&self, name: &str) -> Result<Csi> {
         self.nodes.get(name).cloned().with_context(|| format!("there is no node {name}"))
     }
 }

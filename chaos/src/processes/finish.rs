@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lab::dev::requests::with_timeout;
+use csi_client::with_timeout;
 use proto::operator::v1::{ListVolumesRequest, Volume};
 use tokio::time::{Instant, sleep};
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use lab::dev::requests::Context;
+use csi_client::{Context, Volume};
 
 use super::clock::Epoch;
 use invariants::history::{
@@ -28,8 +28,8 @@ struct Recorded {
     current_fault: &'static str,
     /// Errors of the harness, and failures that no invariant covers. Any of them fails the run.
     problems: BTreeSet<String>,
-    /// The publish context and volume context of the last stage of each (node, volume).
-    staged: BTreeMap<(String, String), (Context, Context)>,
+    /// The volume and the publish context of the last stage of each (node, volume).
+    staged: BTreeMap<(String, String), (Volume, Context)>,
     /// Number of clones of each node so far.
     clones: BTreeMap<String, u32>,
 }
@@ -59,16 +59,15 @@ impl Recorder {
     }
 
     /// Records the contexts with which kubelet stages the volume on `node`.
-    pub(super) fn staged(&self, node: &str, volume: &str, publish: &Context, of_volume: &Context) {
-        let (key, contexts) = ((node.to_owned(), volume.to_owned()), (publish.clone(), of_volume.clone()));
-        self.recorded().staged.insert(key, contexts);
+    pub(super) fn staged(&self, node: &str, volume: &Volume, published: &Context) {
+        let key = (node.to_owned(), volume.id.clone());
+        self.recorded().staged.insert(key, (volume.clone(), published.clone()));
     }
 
-    /// All volumes that were ever staged on the node, with publish context and volume context.
-    pub(super) fn staged_on(&self, node: &str) -> Vec<(String, Context, Context)> {
+    /// All volumes that were ever staged on the node, with their publish context.
+    pub(super) fn staged_on(&self, node: &str) -> Vec<(Volume, Context)> {
         let recorded = self.recorded();
-        let staged = recorded.staged.iter().filter(|((on, _), _)| on == node);
-        staged.map(|((_, volume), (one, other))| (volume.clone(), one.clone(), other.clone())).collect()
+        recorded.staged.iter().filter(|((on, _), _)| on == node).map(|(_, staged)| staged.clone()).collect()
     }
 
     /// Assigns a number to a new clone of the node.

@@ -94,12 +94,7 @@ async fn run_once(
         Cluster::builder().appliance(appliance).fabric(Fabric::Loop).binary(program).start().await?;
     limit_volumes(&mut cluster).await?;
     let spared = cluster.controllers().into_iter().next().context("there is no controller")?;
-    let advertised = sanity::advertised(
-        cluster.csi_identity(&spared)?,
-        cluster.csi_controller(&spared)?,
-        cluster.csi_node(NODE)?,
-    )
-    .await?;
+    let advertised = sanity::advertised(&cluster.csi(&spared)?, &cluster.csi(NODE)?).await?;
     let endpoint = |name: &str| format!("unix://{}", cluster.csi_socket(name).display());
     let run = Sanity {
         program: csi_sanity.to_owned(),

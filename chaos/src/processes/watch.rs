@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use lab::dev::requests::with_timeout;
+use csi_client::with_timeout;
 use proto::operator::v1::{StatusReply, StatusRequest};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -31,6 +31,12 @@ impl Kubelet {
         Self { plugin, volume, staging, target }
     }
 
+    /// With another timeout for each call.
+    #[must_use]
+    pub fn within(self, timeout: Duration) -> Self {
+        Self { plugin: self.plugin.within(timeout), ..self }
+    }
+
     /// Creates the directories that the plugin expects, if it runs on this machine.
     pub fn create_directories(&self) -> io::Result<()> {
         fs::create_dir_all(&self.staging)?;

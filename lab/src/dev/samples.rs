@@ -6,7 +6,7 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use proto::csi::v1::{CreateSnapshotRequest, CreateVolumeRequest};
+use csi_client::CreateOptions;
 use serde_json::Value;
 use testkit::{SimulatedApiServer, objects};
 use uuid::Uuid;
@@ -15,8 +15,7 @@ use super::cluster::{Cluster, ClusterBuilder};
 use super::files;
 use super::killed_leader::KilledLeader;
 use super::layout::Appliance;
-use super::requests::{self, with_timeout};
-use super::scenario::actors::{Actors, Answer, Disk, LEADER_LIMIT_MS, SOURCE, TARGET, call_limit};
+use super::scenario::actors::{Actors, Answer, Disk, LEADER_LIMIT_MS, SOURCE, TARGET};
 use super::scenario::overdue::{event_timeout, poll_until};
 
 /// The longest that a class allows, so that the running migration does not become overdue while somebody looks.
@@ -76,7 +75,7 @@ impl Samples {
         let mut disks = Vec::new();
         for sample in &SAMPLES {
             let disk = create(actors, through, sample).await?;
-            self.kubernetes.put(objects::bound_claim(&disk.volume, sample.claim));
+            self.kubernetes.put(objects::bound_claim(&disk.volume.id, sample.claim));
             disks.push((sample, disk));
         }
         for vm in [MIGRATED, MIGRATING] {
@@ -90,7 +89,8 @@ impl Samples {
                 }
             }
             let runs_on = if vm == MIGRATED { TARGET } else { SOURCE };
-            self.loads.extend(own.iter().map(|(sample, disk)| (runs_on, disk.volume.clone(), sample.load)));
+            self.loads
+                .extend(own.iter().map(|(sample, disk)| (runs_on, disk.volume.id.clone(), sample.load)));
             if vm == MIGRATED {
                 let disks = Vec::from_iter(own.iter().map(|(_, disk)| disk));
                 let killed = KilledLeader::kill(actors, &disks).await?;
@@ -135,14 +135,12 @@ fn operations_after(seconds: f64, per_second: u64) -> u64 {
 }
 
 async fn create(actors: &Actors, through: &str, sample: &Sample) -> Result<Disk> {
-    let parameters = [("migrationTimeoutSeconds".to_owned(), MIGRATION_TIMEOUT_SECONDS.to_string())].into();
     let name = format!("pvc-{}", Uuid::new_v4());
-    let request = CreateVolumeRequest { parameters, ..requests::create(&name, sample.size_gib << 30) };
-    let mut controller = actors.cluster.csi_controller(through)?;
-    let created = poll_until(event_timeout(), sample.claim, async || {
-        Answer(controller.create_volume(with_timeout(call_limit(), request.clone())).await).ok("CreateVolume")
-    });
-    let volume = created.await?.into_inner().volume.context("the reply has no volume")?;
+    let request = csi_client::create(&name, sample.size_gib << 30)
+        .with_parameters(&[("migrationTimeoutSeconds", &MIGRATION_TIMEOUT_SECONDS.to_string())]);
+    let provisioner = actors.sidecars(through)?;
+    let create = async || Answer(provisioner.create(request.clone()).await).ok("CreateVolume");
+    let volume = poll_until(event_timeout(), sample.claim, create).await?;
     if actors.cluster.layout().appliance == Appliance::Linux {
         let path = files::volume_file(actors.cluster.layout(), &volume.volume_id);
         let written = File::options()
@@ -151,13 +149,7 @@ async fn create(actors: &Actors, through: &str, sample: &Sample) -> Result<Disk>
             .and_then(|mut file| file.write_all(&vec![1; sample.written_mib << 20]));
         written.with_context(|| format!("cannot write {}", path.display()))?;
     }
-    Ok(Disk {
-        volume: volume.volume_id,
-        volume_context: volume.volume_context,
-        published: Vec::new(),
-        migration: None,
-        disks_before: 0,
-    })
+    Ok(Disk::new(volume, 0))
 }
 
 /// Retries as the attacher does: the controllers may not have seen the VM's pods yet.
@@ -165,11 +157,11 @@ async fn connect(actors: &Actors, through: &str, disk: &Disk, node: &str) -> Res
     let publish = async || actors.publish(through, disk, node).await?.ok("ControllerPublishVolume");
     let context = poll_until(event_timeout(), "the attachment", publish).await?;
     actors.bring_to_pod(disk, node, &context).await?;
-    actors.cluster.open_device(node, &disk.volume)
+    actors.cluster.open_device(node, &disk.volume.id)
 }
 
 async fn disconnect(actors: &Actors, through: &str, disk: &Disk, node: &str) -> Result<()> {
-    actors.cluster.close_device(node, &disk.volume)?;
+    actors.cluster.close_device(node, &disk.volume.id)?;
     actors.take_from_pod(disk, node).await?;
     let unpublish = async || actors.unpublish(through, disk, node).await?.ok("ControllerUnpublishVolume");
     poll_until(event_timeout(), "the detachment", unpublish).await
@@ -180,11 +172,7 @@ async fn take_snapshot(actors: &Actors, through: &str, disk: &Disk) -> Result<()
         return Ok(());
     }
     let name = format!("snapshot-{}", Uuid::new_v4());
-    let request = CreateSnapshotRequest { name, source_volume_id: disk.volume.clone(), ..Default::default() };
-    let mut controller = actors.cluster.csi_controller(through)?;
-    let take = async || {
-        Answer(controller.create_snapshot(with_timeout(call_limit(), request.clone())).await)
-            .ok("CreateSnapshot")
-    };
+    let snapshotter = actors.sidecars(through)?;
+    let take = async || Answer(snapshotter.snapshot(&name, &disk.volume.id).await).ok("CreateSnapshot");
     poll_until(event_timeout(), "the snapshot", take).await.map(drop)
 }

@@ -3,23 +3,19 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use lab::dev::requests;
-use proto::csi::v1::{CreateVolumeRequest, Volume};
+use csi_client::{CreateOptions, Csi, create, file_system, rwx_block};
+use proto::csi::v1::Volume;
 use serde_json::{Value, json};
 use tests::ctl::{ctl_eventually_ok, ctl_ok};
 use tests::kubernetes::objects::bound_claim;
 use tests::kubernetes::{SimulatedApiServer, watch_simulated};
-use tests::requests::{MIB, create, eventually, expand, mounted, retry, unpublish};
-use tests::{Csi, Lab, lose_everything};
+use tests::requests::{MIB, created, eventually, retry};
+use tests::{Lab, lose_everything};
 
 use super::{SOURCE, reasons};
 
 const OLD: &str = "127.0.0.1";
 const NEW: &str = "127.0.0.2";
-
-async fn created(csi: &Csi, request: CreateVolumeRequest) -> Result<Volume> {
-    retry("create", || csi.create(request.clone())).await?.volume.context("no volume")
-}
 
 /// Runs `ctl` with PersistentVolumes of these names, and returns the verdicts in the same order.
 async fn import(lab: &Lab, arguments: &[&str], volumes: &[(&str, &Volume)]) -> Result<Vec<String>> {
@@ -54,7 +50,7 @@ async fn a_rebuild_imports_by_handle_and_corrects_the_size_of_an_old_backup() ->
         let backup = lab.directory().join("ledger.backup").to_string_lossy().into_owned();
         ctl_ok(lab, &["backup", &backup]).await?;
         grown.capacity_bytes =
-            retry("expand", || csi.expand(expand(&grown.volume_id, 2 * MIB))).await?.capacity_bytes;
+            retry("expand", || csi.expand(&grown.volume_id, 2 * MIB)).await?.capacity_bytes;
         let later = created(&csi, create("later", MIB)).await?;
         lose_everything(lab).await?;
         ctl_eventually_ok(lab, &["restore", &backup]).await?;
@@ -74,8 +70,7 @@ async fn a_rebuild_imports_by_handle_and_corrects_the_size_of_an_old_backup() ->
         ensure!(address_for_node(&csi, &later).await? == OLD);
 
         // An earlier release has created smaller file systems than this one does.
-        let mut request =
-            CreateVolumeRequest { volume_capabilities: vec![mounted()], ..create("small", 2 * MIB) };
+        let mut request = create("small", 2 * MIB).with_capability(file_system(""));
         let mut limited = request.clone();
         limited.capacity_range.get_or_insert_default().limit_bytes = 2 * MIB;
         request.capacity_range.get_or_insert_default().limit_bytes = 0;
@@ -91,9 +86,9 @@ async fn a_rebuild_imports_by_handle_and_corrects_the_size_of_an_old_backup() ->
 
 /// The address that a node gets for the volume.
 async fn address_for_node(csi: &Csi, volume: &Volume) -> Result<String> {
-    let request = requests::publish(&volume.volume_id, SOURCE, &volume.volume_context);
-    let mut published = retry("publish", || csi.publish(request.clone())).await?.publish_context;
-    retry("unpublish", || csi.unpublish(unpublish(&volume.volume_id, SOURCE))).await?;
+    let known = csi_client::Volume::new(volume.clone(), rwx_block());
+    let mut published = retry("publish", || csi.publish_with(&known, SOURCE)).await?;
+    retry("unpublish", || csi.unpublish(&volume.volume_id, SOURCE)).await?;
     published.remove("nvme_address").context("no address")
 }
 

@@ -11,8 +11,10 @@ mod workload;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
 use serde_json::Value;
 
+use crate::Named;
 use crate::cluster::Cluster;
 use crate::kubevirt::KubeVirt;
 use crate::linux;
@@ -25,7 +27,7 @@ const DISASTERS: &str = "docs/disasters.md";
 pub(crate) const FIRST: &str = "first";
 
 /// Each begins and ends with a running pod on all volumes.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Scenario {
     StoreFails,
     /// Before a restore replaces one of the volumes in the backup.
@@ -34,28 +36,6 @@ pub(crate) enum Scenario {
     PoolRestored,
     ServerLost,
     BothLost,
-}
-
-impl Scenario {
-    pub(crate) const ALL: [Self; 6] = [
-        Self::StoreFails,
-        Self::ClusterLost,
-        Self::OneVm,
-        Self::PoolRestored,
-        Self::ServerLost,
-        Self::BothLost,
-    ];
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::StoreFails => "store-fails",
-            Self::OneVm => "one-vm",
-            Self::PoolRestored => "pool-restored",
-            Self::ClusterLost => "cluster-lost",
-            Self::ServerLost => "server-lost",
-            Self::BothLost => "both-lost",
-        }
-    }
 }
 
 pub(crate) async fn run_all(cluster: &mut Cluster, scenarios: &[Scenario]) -> Result<()> {

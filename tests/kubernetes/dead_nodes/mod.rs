@@ -10,8 +10,10 @@ mod workloads;
 use std::fs;
 
 use anyhow::{Context, Result};
+use clap::ValueEnum;
 use serde_json::json;
 
+use crate::Named;
 use crate::cluster::{Cluster, NAMESPACE, NODES};
 use crate::kubevirt::KubeVirt;
 use crate::linux;
@@ -21,7 +23,7 @@ const SWITCH: &str = "rds.csi.srvlab.io/recovery";
 /// In each series, unless the environment variable `DEATHS` has another number.
 const DEATHS: usize = 10;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Scenario {
     Policy,
     FalseAlarms,
@@ -31,31 +33,8 @@ pub(crate) enum Scenario {
     Follower,
     Leader,
     /// The driver recovers nothing, and the node gets the out-of-service taint as soon as it is not Ready.
+    #[value(name = "kubernetes-alone")]
     Alone,
-}
-
-impl Scenario {
-    pub(crate) const ALL: [Self; 7] = [
-        Self::Policy,
-        Self::FalseAlarms,
-        Self::Migration,
-        Self::QuickKubelet,
-        Self::Follower,
-        Self::Leader,
-        Self::Alone,
-    ];
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Policy => "policy",
-            Self::FalseAlarms => "false-alarms",
-            Self::Migration => "migration",
-            Self::QuickKubelet => "quick-kubelet",
-            Self::Follower => "follower",
-            Self::Leader => "leader",
-            Self::Alone => "kubernetes-alone",
-        }
-    }
 }
 
 pub(crate) async fn run_all(cluster: &mut Cluster, scenarios: &[Scenario]) -> Result<()> {

@@ -22,12 +22,14 @@ mod validation;
 pub(crate) mod vm;
 
 use anyhow::{Context, Result};
+use clap::ValueEnum;
 
+use crate::Named;
 use crate::cluster::{Cluster, VIRTUAL_NODES, WAIT};
 use crate::whole;
 pub(crate) use site::Site;
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Scenario {
     /// First, as the trash would return the claims of earlier scenarios too.
     DeletedNamespace,
@@ -49,42 +51,6 @@ pub(crate) enum Scenario {
 }
 
 impl Scenario {
-    pub(crate) const ALL: [Self; 14] = [
-        Self::DeletedNamespace,
-        Self::Migrations,
-        Self::HotplugBlock,
-        Self::HotplugFiles,
-        Self::Growth,
-        Self::Drain,
-        Self::ServerReboot,
-        Self::Snapshot,
-        Self::DeadNode,
-        Self::Recovery,
-        Self::Checks,
-        Self::DataVolumes,
-        Self::LeftBehind,
-        Self::Validation,
-    ];
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::DeletedNamespace => "deleted-namespace",
-            Self::Migrations => "migrations",
-            Self::HotplugBlock => "hotplug-block",
-            Self::HotplugFiles => "hotplug-files",
-            Self::Growth => "growth",
-            Self::Drain => "drain",
-            Self::ServerReboot => "server-reboot",
-            Self::Snapshot => "snapshot",
-            Self::DeadNode => "dead-node",
-            Self::Recovery => "recovery",
-            Self::Checks => "checks",
-            Self::DataVolumes => "data-volumes",
-            Self::LeftBehind => "left-behind",
-            Self::Validation => "validation",
-        }
-    }
-
     /// Whether it is a stage in the life of [one VM](vm::Vm::writing). The others begin and end with an empty namespace.
     fn shares_vm(self) -> bool {
         !matches!(self, Self::DeletedNamespace | Self::DataVolumes | Self::LeftBehind | Self::Validation)

@@ -8,27 +8,17 @@ mod servers;
 mod vms;
 
 use anyhow::{Context, Result};
+use clap::ValueEnum;
 
+use crate::Named;
 use crate::cluster::{Cluster, WAIT};
 use crate::linux;
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Scenario {
     Scheduler,
     Nights,
     Vms,
-}
-
-impl Scenario {
-    pub(crate) const ALL: [Self; 3] = [Self::Scheduler, Self::Nights, Self::Vms];
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Scheduler => "scheduler",
-            Self::Nights => "nights",
-            Self::Vms => "vms",
-        }
-    }
 }
 
 pub(crate) async fn run_all(cluster: &mut Cluster, scenarios: &[Scenario]) -> Result<()> {

@@ -19,8 +19,10 @@ mod volumes;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
+use clap::ValueEnum;
 use tests::vm::{Artifacts, DebianMachine, Role};
 
+use crate::Named;
 use crate::cluster::{Cluster, VIRTUAL_NODES, WAIT};
 use crate::kubevirt::KubeVirt;
 use crate::{images, network};
@@ -28,7 +30,7 @@ use crate::{images, network};
 /// The zone of the nodes that have NVMe/TCP.
 pub(crate) const ZONE: &str = "nvme";
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Scenario {
     /// Before the installation of the others, because it has its own. It also runs if none is selected.
     Tutorial,
@@ -39,30 +41,6 @@ pub(crate) enum Scenario {
     Validation,
     /// At the end, because it replaces the server.
     Pair,
-}
-
-impl Scenario {
-    pub(crate) const ALL: [Self; 7] = [
-        Self::Tutorial,
-        Self::Volumes,
-        Self::Limits,
-        Self::Guest,
-        Self::DeadNode,
-        Self::Validation,
-        Self::Pair,
-    ];
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Tutorial => "tutorial",
-            Self::Volumes => "volumes",
-            Self::Limits => "limits",
-            Self::Guest => "guest",
-            Self::DeadNode => "dead-node",
-            Self::Validation => "validation",
-            Self::Pair => "pair",
-        }
-    }
 }
 
 /// The machines with kernels of their own.

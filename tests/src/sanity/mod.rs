@@ -9,10 +9,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use proto::csi::v1::controller_client::ControllerClient;
+use csi_client::Csi;
 use proto::csi::v1::controller_service_capability::Type as ControllerCapability;
-use proto::csi::v1::identity_client::IdentityClient;
-use proto::csi::v1::node_client::NodeClient;
 use proto::csi::v1::node_service_capability::Type as NodeCapability;
 use proto::csi::v1::plugin_capability::Type as PluginCapability;
 use proto::csi::v1::{
@@ -20,7 +18,6 @@ use proto::csi::v1::{
 };
 use tokio::process::Command;
 use tokio::time::timeout;
-use tonic::transport::Channel;
 
 pub use report::{Capability, Report};
 
@@ -127,26 +124,24 @@ impl Sanity {
 }
 
 /// All capabilities that the driver advertises.
-pub async fn advertised(
-    mut identity: IdentityClient<Channel>,
-    mut controller: ControllerClient<Channel>,
-    mut node: NodeClient<Channel>,
-) -> Result<BTreeSet<Capability>> {
+pub async fn advertised(controller: &Csi, node: &Csi) -> Result<BTreeSet<Capability>> {
     let mut found = BTreeSet::new();
-    let plugin = identity.get_plugin_capabilities(GetPluginCapabilitiesRequest {}).await?;
+    let plugin = controller.identity().get_plugin_capabilities(GetPluginCapabilitiesRequest {}).await?;
     for capability in plugin.into_inner().capabilities {
         if let Some(PluginCapability::Service(service)) = capability.r#type {
             found.insert(Capability::Plugin(service.r#type));
         }
     }
     let request = ControllerGetCapabilitiesRequest {};
-    for capability in controller.controller_get_capabilities(request).await?.into_inner().capabilities {
+    for capability in
+        controller.controller().controller_get_capabilities(request).await?.into_inner().capabilities
+    {
         if let Some(ControllerCapability::Rpc(rpc)) = capability.r#type {
             found.insert(Capability::Controller(rpc.r#type));
         }
     }
     for capability in
-        node.node_get_capabilities(NodeGetCapabilitiesRequest {}).await?.into_inner().capabilities
+        node.node().node_get_capabilities(NodeGetCapabilitiesRequest {}).await?.into_inner().capabilities
     {
         if let Some(NodeCapability::Rpc(rpc)) = capability.r#type {
             found.insert(Capability::Node(rpc.r#type));

@@ -6,10 +6,9 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 
 use anyhow::{Context, Result};
 use commands::certificates::{Authority, Owner};
+use csi_client::{Csi, Kubelet};
 use lab::dev::{Appliance, Cluster, ExternalAppliance};
-use proto::csi::v1::node_client::NodeClient;
-
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 use super::alarms::Alarms;
 use super::artifacts::{Artifacts, Kernel};
@@ -18,7 +17,6 @@ use super::guest::Guest;
 use super::machine::initrd_path;
 use super::machines::{Maker, Vm, free_port};
 use super::{extras, initrd, target};
-use crate::Csi;
 use crate::lab::controller_address;
 
 /// Machines with a node plugin. Their names are the node IDs. The first one has the newer kernel.
@@ -137,7 +135,7 @@ impl VmLab {
     /// The CSI services of the first controller.
     pub fn controller(&self) -> Result<Csi> {
         let name = self.cluster.controllers().into_iter().next().context("there is no controller")?;
-        Ok(Csi::new(self.cluster.csi_controller(&name)?, self.cluster.csi_identity(&name)?))
+        self.cluster.csi(&name)
     }
 
     /// The machine of the appliance.
@@ -165,10 +163,11 @@ impl VmLab {
         vm.with_context(|| format!("there is no node {name}"))
     }
 
-    /// The CSI Node service of a node.
-    pub fn csi_node(&self, name: &str) -> Result<NodeClient<Channel>> {
+    /// The CSI services of a node, with kubelet's timeout. Formatting takes seconds under emulation.
+    pub fn csi_node(&self, name: &str) -> Result<Csi> {
         let address = self.csi_address(name)?;
-        Ok(NodeClient::new(Endpoint::from_shared(format!("http://{address}"))?.connect_lazy()))
+        Ok(Csi::new(Endpoint::from_shared(format!("http://{address}"))?.connect_lazy())
+            .within(Kubelet::TIMEOUT))
     }
 
     /// The address on the host that is forwarded to a node's CSI socket.

@@ -1,7 +1,7 @@
 //! What a backup tool does: it restores an expendable snapshot of a volume in use as ReadOnlyMany, and reads that.
 
 use anyhow::{Context, Result, ensure};
-use tests::copies::of_snapshot;
+use csi_client::of_snapshot;
 use tests::ctl::ctl_ok;
 use tests::vm::{NODES, POOL, VmLab};
 

@@ -1,7 +1,9 @@
 //! Snapshots and clones of volumes that are being written.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
-use tests::copies::{Groups, of_snapshot, of_volume};
+use csi_client::{of_snapshot, of_volume};
 use tests::vm::{NODES, POOL, VmLab};
 
 use super::grow::size_bytes;
@@ -50,7 +52,10 @@ pub(super) async fn file_systems(lab: &mut VmLab) -> Result<()> {
 
 /// A process writes each record to one volume, and then to the other. So the first has as many as the second, or one more.
 pub(super) async fn group(lab: &mut VmLab) -> Result<()> {
-    let (node, guest, groups) = (NODES[0], lab.guest(NODES[0])?, Groups::new(lab.cluster(), "controller-0")?);
+    let node = NODES[0];
+    let guest = lab.guest(node)?;
+    // The writes may pause for longer than a sidecar's timeout.
+    let controller = lab.controller()?.within(Duration::from_secs(120));
     let mut volumes = Vec::new();
     for name in ["first", "second"] {
         let mut volume = Volume::create(lab, name, Kind::Block, &[]).await?;
@@ -59,7 +64,7 @@ pub(super) async fn group(lab: &mut VmLab) -> Result<()> {
     }
     let ids = [volumes[0].id.as_str(), &volumes[1].id];
     configure(lab, "max_group_pause_ms = 1").await?;
-    let refused = retry("snapshot", || groups.create("too-slow", &ids)).await;
+    let refused = retry("snapshot", || controller.snapshot_group("too-slow", &ids)).await;
     ensure!(format!("{refused:?}").contains("max_group_pause_ms"), "{refused:?}");
 
     // In emulation, nft alone can take a second.
@@ -75,7 +80,7 @@ pub(super) async fn group(lab: &mut VmLab) -> Result<()> {
                 guest.log("in-turn").await?.find(&next).context("not yet")
             })
             .await?;
-        let group = retry("snapshot", || groups.create("both", &ids)).await?;
+        let group = retry("snapshot", || controller.snapshot_group("both", &ids)).await?;
         let count = async |id: &str| -> Result<u64> {
             let file = format!("{POOL}/.rds-csi/snapshots/{}/{id}.img", group.group_snapshot_id);
             Ok(lab.target().run(&["/bin/vm-agent", "count", &file]).await?.parse()?)
@@ -86,7 +91,7 @@ pub(super) async fn group(lab: &mut VmLab) -> Result<()> {
             "{first} and {second} records, after {last}"
         );
         last = second;
-        retry("delete the group", || groups.delete(&group)).await?;
+        retry("delete the group", || controller.delete_group(&group)).await?;
     }
     ensure!(guest.ended("in-turn").await?.is_none(), "a write has failed");
     guest.kill("in-turn").await?;

@@ -1,8 +1,8 @@
 //! Kills of the node plugin and of a node's machine.
 
 use anyhow::{Context, Result, bail, ensure};
+use csi_client::is_transient;
 use node::Step;
-use tests::requests::is_transient;
 use tests::vm::{NODES, NodeOptions, VmLab};
 use tonic::Status;
 

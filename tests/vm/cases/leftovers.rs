@@ -1,7 +1,6 @@
 //! Mounts and connections that no CSI call removes.
 
 use anyhow::{Context, Result, ensure};
-use tests::requests::unpublish;
 use tests::vm::{Guest, NODES, VmLab};
 
 use super::life_cycle::{expect_checksum, write_random};
@@ -25,7 +24,7 @@ pub(super) async fn detached_without_unstage(lab: &mut VmLab) -> Result<()> {
     let held = format!("process {} (sleep)", holder.pid());
     guest
         .eventually("the refusal names the holder", REPORT_MS, async || {
-            expect_refused(lab.controller()?.unpublish(unpublish(&volume.id, node)).await, &[node, &held])
+            expect_refused(lab.controller()?.unpublish(&volume.id, node).await, &[node, &held])
         })
         .await?;
     expect_refused(volume.try_attach(lab, other).await?, &[node])?;

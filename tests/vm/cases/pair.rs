@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use csi_client::of_snapshot;
 use proto::operator::v1::Pair;
-use tests::copies::of_snapshot;
 use tests::ctl::{ctl, ctl_eventually_ok};
 use tests::requests::PATIENCE_MS;
 use tests::vm::{FLOATING_ADDRESS, Kernel, MEMBER, NODES, PAIR, POOL, ServerPair, VmLab};

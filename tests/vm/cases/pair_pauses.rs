@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use csi_client::{CreateOptions, create};
 use futures::{StreamExt, TryStreamExt, stream};
-use proto::csi::v1::CreateVolumeRequest;
-use tests::requests::{MIB, PATIENCE_MS, create};
+use tests::requests::{MIB, PATIENCE_MS};
 use tests::vm::{Kernel, NODES, NodeOptions, PAIR, VmLab};
 
 use crate::mirrored::{Choices, Mirrored};
@@ -72,8 +72,8 @@ async fn of_pair(pair: &mut Mirrored<'_>, reboot: Duration) -> Result<()> {
 }
 
 async fn export(lab: &VmLab, number: usize) -> Result<()> {
-    let (parameters, node) = ([("pools".to_owned(), PAIR.to_owned())].into(), NODES[number % NODES.len()]);
-    let request = CreateVolumeRequest { parameters, ..create(&format!("idle-{number}"), MIB) };
+    let node = NODES[number % NODES.len()];
+    let request = create(&format!("idle-{number}"), MIB).with_parameters(&[("pools", PAIR)]);
     let mut volume = Volume::requested(lab, Kind::Block, request).await?;
     volume.attach(lab, node).await
 }

@@ -1,7 +1,7 @@
 //! Writes to a read-only restore by NVMe's ioctl, as a pod with the block claim can send them.
 
 use anyhow::{Result, ensure};
-use tests::copies::{of_snapshot, of_volume};
+use csi_client::{of_snapshot, of_volume};
 use tests::vm::{NODES, POOL, VmLab};
 
 use super::life_cycle::{expect_checksum, write_random};

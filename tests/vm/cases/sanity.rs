@@ -49,9 +49,9 @@ async fn run(lab: &mut VmLab, access_type: &'static str, has_snapshots: bool) ->
     let directory = tempfile::tempdir().context("cannot create a directory")?;
     let controller = lab.cluster().controllers().into_iter().next().context("there is no controller")?;
     let cluster = lab.cluster();
-    let (identity, csi) = (cluster.csi_identity(&controller)?, cluster.csi_controller(&controller)?);
+    let csi = cluster.csi(&controller)?;
     let controller = format!("unix://{}", cluster.csi_socket(&controller).display());
-    let advertised = sanity::advertised(identity, csi, lab.csi_node(node)?).await?;
+    let advertised = sanity::advertised(&csi, &lab.csi_node(node)?).await?;
     let report = Sanity {
         program,
         node: format!("dns:///{}", lab.csi_address(node)?),

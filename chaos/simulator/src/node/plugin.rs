@@ -1,20 +1,20 @@
 //! The process of the shipped node plugin, its way to the controllers, and kubelet's calls.
 
-use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use controller::AdmittedNode;
+use csi_client::{Context, Kubelet, Volume, is_transient};
 use node::NodeConfig;
-use node::machine::{Machine, NodeIdentity, NodeService, Plugin};
-use proto::csi::v1::node_server::Node as _;
-use proto::csi::v1::{NodeStageVolumeRequest, NodeUnstageVolumeRequest};
+use node::machine::{Machine, NodeIdentity, Plugin};
+use proto::csi::v1::node_server::NodeServer;
 use proto::node::v1::node_gateway_server::NodeGatewayServer;
 use proto::node::v1::{PermitConnectReply, PermitConnectRequest};
 use state_machine::{NodeId, VolumeId};
+use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
-use tonic::{Code, Status};
 
 use super::NodeError;
 use super::kernel::Kernel;
@@ -23,7 +23,7 @@ use crate::hosts::{host_name, start_process};
 use crate::network::{CallFailure, Endpoint};
 use crate::replica::Replica;
 use crate::runtime::{now_ns, random, sleep_ms, spawn_in};
-use crate::sidecars::{capability, request};
+use crate::sidecars::{capability, connect};
 use crate::situations::Situation;
 use crate::world::{World, in_process, lock};
 
@@ -116,58 +116,39 @@ impl World {
         &self,
         node: usize,
         volume: &VolumeId,
-        published: BTreeMap<String, String>,
+        published: Context,
     ) -> Result<(), NodeError> {
         let known = self
             .objects()
             .volume(volume)
             .ok_or_else(|| NodeError::Refused("it has no PersistentVolume".to_owned()))?;
-        let message = NodeStageVolumeRequest {
-            volume_id: volume.to_string(),
-            publish_context: published,
-            staging_target_path: staging_path(volume),
-            volume_capability: Some(capability(known.shared)),
-            volume_context: known.context,
-            ..Default::default()
-        };
-        self.ask_plugin(node, |plugin| async move {
-            plugin.node_stage_volume(request(message, KUBELET_LIMIT)).await
-        })
-        .await
+        let volume =
+            Volume { id: volume.to_string(), capability: capability(known.shared), context: known.context };
+        self.ask_plugin(node, volume, |kubelet| async move { kubelet.stage(&published).await }).await
     }
 
     pub(crate) async fn unstage(&self, node: usize, volume: &VolumeId) -> Result<(), NodeError> {
-        let message = NodeUnstageVolumeRequest {
-            volume_id: volume.to_string(),
-            staging_target_path: staging_path(volume),
-        };
-        self.ask_plugin(node, |plugin| async move {
-            plugin.node_unstage_volume(request(message, KUBELET_LIMIT)).await
-        })
-        .await
+        let volume = Volume::rwx_block(volume.as_str());
+        self.ask_plugin(node, volume, |kubelet| async move { kubelet.unstage().await }).await
     }
 
-    async fn ask_plugin<T: Send + 'static, F: Future<Output = Result<T, Status>> + Send + 'static>(
+    async fn ask_plugin<F: Future<Output = Result<(), Status>> + Send + 'static>(
         &self,
         node: usize,
-        call: impl FnOnce(Arc<NodeService>) -> F,
+        volume: Volume,
+        call: impl FnOnce(Kubelet) -> F,
     ) -> Result<(), NodeError> {
         let (process, service) = self.nodes[node].inner().plugin.clone().ok_or(NodeError::Unavailable)?;
-        let Err(status) = in_process(process, call(service)).await.ok_or(NodeError::Unavailable)? else {
-            return Ok(());
-        };
-        let is_transient =
-            [Code::Unavailable, Code::Aborted, Code::DeadlineExceeded].contains(&status.code());
-        Err(if is_transient {
-            NodeError::Unavailable
-        } else {
-            NodeError::Refused(status.message().to_owned())
-        })
+        let plugin = connect(NodeServer::from_arc(service)).within(KUBELET_LIMIT);
+        let kubelet = Kubelet::new(plugin, Path::new("/var/lib/kubelet"), volume);
+        match in_process(process, call(kubelet)).await {
+            Some(Ok(())) => Ok(()),
+            Some(Err(status)) if !is_transient(&status) => {
+                Err(NodeError::Refused(status.message().to_owned()))
+            }
+            Some(Err(_)) | None => Err(NodeError::Unavailable),
+        }
     }
-}
-
-fn staging_path(volume: &VolumeId) -> String {
-    format!("/var/lib/kubelet/staging/{volume}")
 }
 
 impl Replica {

@@ -4,21 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use lab::dev::requests::{self, Context, with_timeout};
-use proto::csi::v1::controller_client::ControllerClient;
-use proto::csi::v1::volume_capability::access_mode::Mode;
-use proto::csi::v1::volume_capability::{AccessMode, AccessType, BlockVolume};
-use proto::csi::v1::{
-    CapacityRange, ControllerExpandVolumeRequest, ControllerPublishVolumeRequest, CreateVolumeRequest,
-    VolumeCapability,
-};
+use csi_client::{Context, CreateOptions, Csi, Volume, block, create, rwx_block, with_timeout};
 use proto::operator::v1::GetVolumeRequest;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Status};
 
 use crate::processes::lab::Lab;
 use invariants::history::{Answer, Micros, Operation, Request, VolumeRead};
@@ -124,14 +116,7 @@ impl Client {
 }
 
 /// Sends a request once, and records it.
-async fn attempt(
-    lab: &Lab,
-    client: u32,
-    through: &str,
-    csi: ControllerClient<Channel>,
-    request: &Request,
-    shared: bool,
-) -> Reply {
+async fn attempt(lab: &Lab, client: u32, through: &str, csi: Csi, request: &Request, shared: bool) -> Reply {
     let started = lab.recorder.now();
     let mut pending = PendingCall { lab, client, started, request: Some(request.clone()) };
     let sent = timeout(ATTEMPT_LIMIT + ATTEMPT_SLACK, send(lab, through, csi, request, shared)).await;
@@ -174,50 +159,23 @@ impl Drop for PendingCall<'_> {
     }
 }
 
-async fn send(
-    lab: &Lab,
-    through: &str,
-    mut csi: ControllerClient<Channel>,
-    request: &Request,
-    shared: bool,
-) -> Result<Reply, Status> {
+async fn send(lab: &Lab, through: &str, csi: Csi, request: &Request, shared: bool) -> Result<Reply, Status> {
+    let csi = csi.within(ATTEMPT_LIMIT);
+    let capability = if shared { rwx_block() } else { block() };
     let mut volume_context = Context::new();
     let answer = match request {
         Request::Create { volume, size_bytes, .. } => {
-            let message = CreateVolumeRequest {
-                volume_capabilities: vec![capability(shared)],
-                parameters: [(CLASS.0.to_owned(), CLASS.1.to_owned())].into(),
-                ..requests::create(volume, as_signed(*size_bytes))
-            };
-            let made = csi.create_volume(with_timeout(ATTEMPT_LIMIT, message)).await?.into_inner().volume;
-            volume_context = made.map(|made| made.volume_context).unwrap_or_default();
+            let message = create(volume, size_bytes.cast_signed()).with_capability(capability);
+            volume_context = csi.create(message.with_parameters(&[CLASS])).await?.volume_context;
             Answer::Ok
         }
-        Request::Delete { volume } => {
-            csi.delete_volume(with_timeout(ATTEMPT_LIMIT, requests::delete(volume))).await.map(ok)?
-        }
-        Request::Publish { volume, node } => {
-            let message = ControllerPublishVolumeRequest {
-                volume_capability: Some(capability(shared)),
-                ..requests::publish(volume, node, &Context::new())
-            };
-            let reply = csi.controller_publish_volume(with_timeout(ATTEMPT_LIMIT, message)).await?;
-            Answer::Published(reply.into_inner().publish_context)
-        }
-        Request::Unpublish { volume, node } => {
-            let message = with_timeout(ATTEMPT_LIMIT, requests::unpublish(volume, node));
-            csi.controller_unpublish_volume(message).await.map(ok)?
-        }
+        Request::Delete { volume } => csi.delete(volume).await.map(ok)?,
+        Request::Publish { volume, node } => Answer::Published(
+            csi.publish_with(&Volume { capability, ..Volume::rwx_block(volume) }, node).await?,
+        ),
+        Request::Unpublish { volume, node } => csi.unpublish(volume, node).await.map(ok)?,
         Request::Expand { volume, size_bytes } => {
-            let message = ControllerExpandVolumeRequest {
-                volume_id: volume.clone(),
-                capacity_range: Some(CapacityRange {
-                    required_bytes: as_signed(*size_bytes),
-                    limit_bytes: 0,
-                }),
-                ..ControllerExpandVolumeRequest::default()
-            };
-            csi.controller_expand_volume(with_timeout(ATTEMPT_LIMIT, message)).await.map(ok)?
+            csi.expand(volume, size_bytes.cast_signed()).await.map(ok)?
         }
         Request::Read { volume } => {
             // Reads through the operator service are linearizable, and include nodes that are being revoked.
@@ -238,21 +196,8 @@ async fn send(
     Ok(Reply { answer, volume_context })
 }
 
-fn ok<T>(_: Response<T>) -> Answer {
+fn ok<T>(_: T) -> Answer {
     Answer::Ok
-}
-
-fn as_signed(bytes: u64) -> i64 {
-    i64::try_from(bytes).unwrap_or(i64::MAX)
-}
-
-/// Block access, by several nodes for a migrating VM, otherwise by one.
-fn capability(shared: bool) -> VolumeCapability {
-    let mode = if shared { Mode::MultiNodeMultiWriter } else { Mode::SingleNodeWriter };
-    VolumeCapability {
-        access_mode: Some(AccessMode { mode: mode.into() }),
-        access_type: Some(AccessType::Block(BlockVolume {})),
-    }
 }
 
 /// Decides whether a status is a final refusal.

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lab::dev::requests::Context;
+use csi_client::Context;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use tokio::time::Instant;

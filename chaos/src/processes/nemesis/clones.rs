@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use commands::certificates::CertificateFiles;
-use lab::dev::requests::{self, with_timeout};
-use proto::csi::v1::node_client::NodeClient;
+use csi_client::{Csi, Kubelet};
 use proto::leader::v1::SightsRequest;
 use proto::leader::v1::leader_client::LeaderClient;
 use proto::leader::v1::node_sight::Sight;
@@ -137,17 +136,16 @@ impl Clone {
         let address = format!("unix://{}", self.socket.display());
         let channel =
             Endpoint::from_shared(address).context("invalid socket path of a clone")?.connect_lazy();
-        let mut client = NodeClient::new(channel);
-        for (volume, publish_context, volume_context) in lab.recorder.staged_on(node) {
-            if !lab.cluster().is_connected(node, &volume) {
+        let plugin = Csi::new(channel).within(CALL_LIMIT);
+        for (volume, published) in lab.recorder.staged_on(node) {
+            if !lab.cluster().is_connected(node, &volume.id) {
                 continue;
             }
-            let staging = self.directory.join("kubelet").join(&volume);
-            fs::create_dir_all(&staging).with_context(|| format!("cannot create {}", staging.display()))?;
-            let request = requests::stage(&volume, &staging, &publish_context, &volume_context);
+            let kubelet = Kubelet::new(plugin.clone(), &self.directory.join("kubelet"), volume);
+            kubelet.create_directories().context("cannot create the directories of a clone's kubelet")?;
             // The plugin must refuse this. If it does not, the clone's journal shows the connection.
-            if client.node_stage_volume(with_timeout(CALL_LIMIT, request)).await.is_ok() {
-                tracing::warn!(node, volume, "staged the volume on a clone");
+            if kubelet.stage(&published).await.is_ok() {
+                tracing::warn!(node, volume = kubelet.volume.id, "staged the volume on a clone");
             }
         }
         Ok(())

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use lab::dev::requests::with_timeout;
+use csi_client::with_timeout;
 use proto::operator::v1::{ReplaceReplicaRequest, StatusReply};
 use rand::Rng;
 use tokio::time::{Instant, sleep};

@@ -7,22 +7,20 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use backend::Backend;
 use controller::ControllerConfig;
+use csi_client::{Context, Csi, Kubelet, retry, rwx_block, with_timeout};
 use proto::operator::v1::{GetVolumeRequest, ListMigrationsRequest, Migration, Volume};
 use state_machine::CLUSTER_VERSION;
-use tokio::time::{Instant, sleep};
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Status};
 
 use super::overdue::{event_timeout, poll_until};
 use super::timeline::Step;
 use crate::dev::cluster::{Cluster, ClusterBuilder};
-use crate::dev::requests::{self, Context, with_timeout};
 use commands::ctl::{code_name, describe};
 
 /// Time limit for one call, which may include an election and the appliance's latencies.
 const CALL_LIMIT_MS: u64 = 20_000;
 /// Time limit for all attempts of a call.
 const CALL_PATIENCE: Duration = Duration::from_secs(60);
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Time limit for an election.
 pub(crate) const LEADER_LIMIT_MS: u64 = 15_000;
 
@@ -37,14 +35,20 @@ pub(crate) fn call_limit() -> Duration {
 /// The VM's volume.
 #[derive(Debug)]
 pub(crate) struct Disk {
-    pub(crate) volume: String,
-    pub(crate) volume_context: Context,
+    pub(crate) volume: csi_client::Volume,
     /// The publish context for each node, in order of publishing.
     pub(crate) published: Vec<(&'static str, Context)>,
     /// The ID of the migration, once it has started.
     pub(crate) migration: Option<u64>,
     /// The number of disks on the appliance before the scenario.
     pub(crate) disks_before: usize,
+}
+
+impl Disk {
+    pub(crate) fn new(created: proto::csi::v1::Volume, disks_before: usize) -> Self {
+        let volume = csi_client::Volume::new(created, rwx_block());
+        Self { volume, published: Vec::new(), migration: None, disks_before }
+    }
 }
 
 pub(crate) struct Actors {
@@ -94,6 +98,14 @@ impl Actors {
         Ok(self.appliance.volumes.list().await.context("cannot list the appliance's disks")?.len())
     }
 
+    pub(crate) fn sidecars(&self, through: &str) -> anyhow::Result<Csi> {
+        Ok(self.cluster.csi(through)?.within(call_limit()))
+    }
+
+    fn kubelet(&self, disk: &Disk, node: &str) -> anyhow::Result<Kubelet> {
+        Ok(self.cluster.kubelet(node, &disk.volume)?.within(call_limit()))
+    }
+
     /// Calls ControllerPublishVolume on the controller `through`.
     pub(crate) async fn publish(
         &self,
@@ -101,10 +113,8 @@ impl Actors {
         disk: &Disk,
         node: &str,
     ) -> anyhow::Result<Answer<Context>> {
-        let mut attacher = self.cluster.csi_controller(through)?;
-        let request = requests::publish(&disk.volume, node, &disk.volume_context);
-        let answer = call(request, async |request| attacher.controller_publish_volume(request).await).await;
-        Ok(Answer(answer.0.map(|reply| reply.publish_context)))
+        let attacher = self.sidecars(through)?;
+        Ok(call(|| attacher.publish_with(&disk.volume, node)).await)
     }
 
     /// Calls ControllerUnpublishVolume on the controller `through`.
@@ -114,14 +124,8 @@ impl Actors {
         disk: &Disk,
         node: &str,
     ) -> anyhow::Result<Answer<()>> {
-        let (mut attacher, request) =
-            (self.cluster.csi_controller(through)?, requests::unpublish(&disk.volume, node));
-        Ok(Answer(
-            call(request, async |request| attacher.controller_unpublish_volume(request).await)
-                .await
-                .0
-                .map(drop),
-        ))
+        let attacher = self.sidecars(through)?;
+        Ok(call(|| attacher.unpublish(&disk.volume.id, node)).await)
     }
 
     /// Stages and publishes the volume, as kubelet does for a new pod. Returns the pod's path.
@@ -131,103 +135,57 @@ impl Actors {
         node: &str,
         context: &Context,
     ) -> anyhow::Result<PathBuf> {
-        let (staging, target) = (self.staging(disk, node), self.target(disk, node));
-        let pods = target.parent().context("the target has no directory")?;
-        for directory in [staging.as_path(), pods] {
-            fs::create_dir_all(directory)
-                .with_context(|| format!("cannot create {}", directory.display()))?;
-        }
-        let mut kubelet = self.cluster.csi_node(node)?;
-        let request = requests::stage(&disk.volume, &staging, context, &disk.volume_context);
-        call(request, async |request| kubelet.node_stage_volume(request).await)
-            .await
-            .ok("NodeStageVolume")?;
-        let request = requests::node_publish(&disk.volume, &staging, &target, context, &disk.volume_context);
-        call(request, async |request| kubelet.node_publish_volume(request).await)
-            .await
-            .ok("NodePublishVolume")?;
-        Ok(target)
+        let kubelet = self.kubelet(disk, node)?;
+        call(|| kubelet.stage(context)).await.ok("NodeStageVolume")?;
+        call(|| kubelet.publish(context)).await.ok("NodePublishVolume")?;
+        Ok(kubelet.target)
     }
 
     /// Unpublishes and unstages the volume, as kubelet does after the pod has ended. Returns the pod's path.
     pub(crate) async fn take_from_pod(&self, disk: &Disk, node: &str) -> anyhow::Result<PathBuf> {
-        self.leave_staged(disk, node).await?;
-        let (mut kubelet, request) =
-            (self.cluster.csi_node(node)?, requests::unstage(&disk.volume, &self.staging(disk, node)));
-        call(request, async |request| kubelet.node_unstage_volume(request).await)
-            .await
-            .ok("NodeUnstageVolume")?;
-        Ok(self.target(disk, node))
+        let kubelet = self.kubelet(disk, node)?;
+        call(|| kubelet.unpublish()).await.ok("NodeUnpublishVolume")?;
+        call(|| kubelet.unstage()).await.ok("NodeUnstageVolume")?;
+        Ok(kubelet.target)
     }
 
     /// Only unpublishes the volume, like a kubelet that crashes before it unstages.
     pub(crate) async fn leave_staged(&self, disk: &Disk, node: &str) -> anyhow::Result<()> {
-        let request = requests::node_unpublish(&disk.volume, &self.target(disk, node));
-        let mut kubelet = self.cluster.csi_node(node)?;
-        call(request, async |request| kubelet.node_unpublish_volume(request).await)
-            .await
-            .ok("NodeUnpublishVolume")
-            .map(drop)
-    }
-
-    fn kubelet_directory(&self, node: &str) -> PathBuf {
-        self.cluster.directory().join("kubelet").join(node)
-    }
-
-    fn staging(&self, disk: &Disk, node: &str) -> PathBuf {
-        self.kubelet_directory(node).join("staging").join(&disk.volume)
-    }
-
-    fn target(&self, disk: &Disk, node: &str) -> PathBuf {
-        self.kubelet_directory(node).join("pods").join(&disk.volume)
+        let kubelet = self.kubelet(disk, node)?;
+        call(|| kubelet.unpublish()).await.ok("NodeUnpublishVolume")
     }
 
     /// The volume in the ledger, read linearizably through `through`.
     pub(crate) async fn volume(&self, through: &str, disk: &Disk) -> anyhow::Result<Answer<Volume>> {
-        let (mut operator, request) = (
-            self.cluster.operator(through)?,
-            GetVolumeRequest { id: disk.volume.clone(), ..Default::default() },
-        );
-        Ok(call(request, async |request| operator.get_volume(request).await).await)
+        self.read(through, disk, false).await
     }
 
     /// The volume with its history, read linearizably through `through`.
     pub(crate) async fn history(&self, through: &str, disk: &Disk) -> anyhow::Result<Volume> {
-        let request = GetVolumeRequest { id: disk.volume.clone(), with_history: true, with_usage: false };
-        let mut operator = self.cluster.operator(through)?;
-        call(request, async |request| operator.get_volume(request).await).await.ok("GetVolume")
+        self.read(through, disk, true).await?.ok("GetVolume")
+    }
+
+    async fn read(&self, through: &str, disk: &Disk, with_history: bool) -> anyhow::Result<Answer<Volume>> {
+        let operator = self.cluster.operator(through)?;
+        let message = GetVolumeRequest { id: disk.volume.id.clone(), with_history, with_usage: false };
+        let request = || with_timeout(call_limit(), message.clone());
+        Ok(call(|| async { Ok(operator.clone().get_volume(request()).await?.into_inner()) }).await)
     }
 
     /// The volume's migrations in the ledger, read linearizably through `through`.
     pub(crate) async fn migrations(&self, through: &str, disk: &Disk) -> anyhow::Result<Vec<Migration>> {
-        let mut operator = self.cluster.operator(through)?;
-        let answer =
-            call(ListMigrationsRequest {}, async |request| operator.list_migrations(request).await).await;
-        let mut all = answer.ok("ListMigrations")?.migrations;
-        all.retain(|migration| migration.volume_id == disk.volume);
+        let operator = self.cluster.operator(through)?;
+        let request = || with_timeout(call_limit(), ListMigrationsRequest {});
+        let answer = call(|| async { operator.clone().list_migrations(request()).await }).await;
+        let mut all = answer.ok("ListMigrations")?.into_inner().migrations;
+        all.retain(|migration| migration.volume_id == disk.volume.id);
         Ok(all)
     }
 }
 
-/// Repeats a call while its outcome is open, as sidecars and kubelet do. A refusal is an answer.
-pub(crate) async fn call<R: Clone, T>(
-    request: R,
-    mut send: impl AsyncFnMut(Request<R>) -> Result<Response<T>, Status>,
-) -> Answer<T> {
-    let end = Instant::now() + CALL_PATIENCE;
-    loop {
-        let answer = send(with_timeout(call_limit(), request.clone())).await;
-        let is_open = answer.as_ref().is_err_and(|status| {
-            matches!(
-                status.code(),
-                Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Aborted
-            )
-        });
-        if !is_open || Instant::now() >= end {
-            return Answer(answer.map(Response::into_inner));
-        }
-        sleep(RETRY_PAUSE).await;
-    }
+/// Repeats a call while its outcome is open. A refusal is an answer.
+pub(crate) async fn call<T, F: Future<Output = Result<T, Status>>>(send: impl FnMut() -> F) -> Answer<T> {
+    Answer(retry(CALL_PATIENCE, send).await)
 }
 
 /// A gRPC reply or refusal.

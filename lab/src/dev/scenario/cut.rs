@@ -46,7 +46,11 @@ pub(super) async fn cut_off_source(
                 has_export(actors, disk, SOURCE).await?,
             );
             step.equal("node-b has an export", true, has_export(actors, disk, TARGET).await?);
-            step.equal("node-a has disconnected", false, !actors.cluster.is_connected(SOURCE, &disk.volume));
+            step.equal(
+                "node-a has disconnected",
+                false,
+                !actors.cluster.is_connected(SOURCE, &disk.volume.id),
+            );
             step.equal("gRPC codes for node-c", "FAILED_PRECONDITION, OK", Vec::from_iter(codes).join(", "));
 
             // The leader answers before it has recorded the export.
@@ -100,8 +104,11 @@ pub(super) async fn has_export(actors: &Actors, disk: &Disk, node: &str) -> anyh
     let (_, context) =
         disk.published.iter().find(|(name, _)| *name == node).context("it was not published there")?;
     let generation = context.get("generation").context("the publish context has no generation")?;
-    let exports =
-        actors.appliance.require_attachment_exports()?.exports(Some(&VolumeId::parse(&disk.volume)?)).await;
+    let exports = actors
+        .appliance
+        .require_attachment_exports()?
+        .exports(Some(&VolumeId::parse(&disk.volume.id)?))
+        .await;
     let exports = exports.context("cannot list the server's exports")?;
     Ok(exports.iter().any(|export| export.generation.to_string() == *generation))
 }

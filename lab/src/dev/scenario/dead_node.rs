@@ -26,12 +26,12 @@ pub(super) async fn run(
     kubelets: &mut Kubelets,
 ) -> Result<(), Aborted> {
     let mut disk = migration::create(timeline, actors, &[]).await?;
-    kubelets.api.put(objects::bound_claim(&disk.volume, CLAIM));
+    kubelets.api.put(objects::bound_claim(&disk.volume.id, CLAIM));
     kubelets.api.put(objects::running_vm(VM, SOURCE, &[CLAIM]));
     migration::attach_source(timeline, actors, &mut disk).await?;
     timeline
         .step("the VM runs, and the leader learns node-a's storage address", async |_| {
-            actors.cluster.open_device(SOURCE, &disk.volume)?;
+            actors.cluster.open_device(SOURCE, &disk.volume.id)?;
             actors.cluster.set_peer(SOURCE, true)?;
             poll_until(LIMIT, "the address", async || actors.cluster.expect_storage_address(SOURCE).await)
                 .await
@@ -61,7 +61,7 @@ pub(super) async fn run(
                 step.equal(
                     "node-a is connected before",
                     true,
-                    actors.cluster.is_connected(SOURCE, &disk.volume),
+                    actors.cluster.is_connected(SOURCE, &disk.volume.id),
                 );
                 actors.cluster.resume(SOURCE)?;
                 kubelets.set_running(SOURCE, true);
@@ -69,7 +69,7 @@ pub(super) async fn run(
                 step.equal(
                     "node-a is connected afterwards",
                     false,
-                    actors.cluster.is_connected(SOURCE, &disk.volume),
+                    actors.cluster.is_connected(SOURCE, &disk.volume.id),
                 );
                 Ok(())
             },

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use csi_client::{Context, with_timeout};
 use proto::operator::v1::operator_client::OperatorClient;
 use proto::operator::v1::{GetVolumeRequest, StatusReply, StatusRequest, Volume};
 use tokio::time::{Instant, sleep};
@@ -13,7 +14,6 @@ use super::actors::{
 };
 use super::timeline::{Aborted, Timeline};
 use crate::dev::clients::Leader;
-use crate::dev::requests::{self, Context, with_timeout};
 
 /// Time limit for the first answer of the survivors.
 const FAILOVER_LIMIT_MS: u64 = 15_000;
@@ -73,7 +73,8 @@ pub(crate) async fn first_read(
 ) -> anyhow::Result<(Duration, Volume)> {
     let limit = Duration::from_millis(FAILOVER_LIMIT_MS);
     loop {
-        let request = with_timeout(limit, GetVolumeRequest { id: disk.volume.clone(), ..Default::default() });
+        let request =
+            with_timeout(limit, GetVolumeRequest { id: disk.volume.id.clone(), ..Default::default() });
         match reader.get_volume(request).await {
             Ok(reply) => return Ok((killed_at.elapsed(), reply.into_inner())),
             Err(status) if killed_at.elapsed() > limit => bail!("no read succeeded after the kill: {status}"),
@@ -89,11 +90,10 @@ async fn first_publish(
     killed_at: Instant,
 ) -> anyhow::Result<(Duration, Context)> {
     let limit = Duration::from_millis(FAILOVER_LIMIT_MS);
-    let mut sidecar = actors.cluster.csi_controller(through)?;
+    let attacher = actors.cluster.csi(through)?.within(limit);
     loop {
-        let request = with_timeout(limit, requests::publish(&disk.volume, SOURCE, &disk.volume_context));
-        match sidecar.controller_publish_volume(request).await {
-            Ok(reply) => return Ok((killed_at.elapsed(), reply.into_inner().publish_context)),
+        match attacher.publish_with(&disk.volume, SOURCE).await {
+            Ok(context) => return Ok((killed_at.elapsed(), context)),
             Err(status) if killed_at.elapsed() > limit => {
                 bail!("no publish succeeded after the kill: {status}")
             }

@@ -3,13 +3,12 @@
 
 use anyhow::Context as _;
 use backend::Presence;
-use proto::csi::v1::CreateVolumeRequest;
+use csi_client::CreateOptions;
 use state_machine::{AppliancePath, VolumeId};
 use uuid::Uuid;
 
 use super::actors::{Actors, Disk, SOURCE, TARGET, THIRD, call, describe_attachments, describe_migrations};
 use super::timeline::{Aborted, Step, Timeline};
-use crate::dev::requests;
 
 const SIZE_BYTES: i64 = 10 << 30;
 
@@ -24,23 +23,15 @@ pub(crate) async fn create(
             let disks_before = actors.disks_on_appliance().await?;
             let name = format!("pvc-{}", Uuid::new_v4());
             let through = first_controller(actors)?;
-            let parameters =
-                class.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-            let request = CreateVolumeRequest { parameters, ..requests::create(&name, SIZE_BYTES) };
-            let mut provisioner = actors.cluster.csi_controller(&through)?;
-            let answer = call(request, async |request| provisioner.create_volume(request).await).await;
+            let request = csi_client::create(&name, SIZE_BYTES).with_parameters(class);
+            let provisioner = actors.sidecars(&through)?;
+            let answer = call(|| provisioner.create(request.clone())).await;
             step.equal(format!("CreateVolume through {through}"), "OK", answer.message());
-            let volume = answer.ok("CreateVolume")?.volume.context("the reply has no volume")?;
+            let volume = answer.ok("CreateVolume")?;
             step.equal("its id", &name, &volume.volume_id);
             step.equal("its size in bytes", SIZE_BYTES, volume.capacity_bytes);
             step.equal("disks on the appliance", disks_before + 1, actors.disks_on_appliance().await?);
-            Ok(Disk {
-                volume: volume.volume_id,
-                volume_context: volume.volume_context,
-                published: Vec::new(),
-                migration: None,
-                disks_before,
-            })
+            Ok(Disk::new(volume, disks_before))
         })
         .await
 }
@@ -168,17 +159,14 @@ pub(crate) async fn clean_up(
             let volume = actors.volume(through, disk).await?.ok("GetVolume")?;
             step.equal("attachments", "none", describe_attachments(&volume));
             let path = volume.parameters.get("volumePath").context("the volume has no volumePath")?;
-            let mut provisioner = actors.cluster.csi_controller(through)?;
-            let answer = call(requests::delete(&disk.volume), async |request| {
-                provisioner.delete_volume(request).await
-            })
-            .await;
+            let provisioner = actors.sidecars(through)?;
+            let answer = call(|| provisioner.delete(&disk.volume.id)).await;
             step.equal(format!("DeleteVolume through {through}"), "OK", answer.message());
             answer.ok("DeleteVolume")?;
             let answer = actors.volume(through, disk).await?;
             step.equal("the volume in the ledger", "NOT_FOUND", answer.code());
             step.equal("disks on the appliance", disk.disks_before, actors.disks_on_appliance().await?);
-            let (id, path) = (VolumeId::parse(&disk.volume)?, AppliancePath::parse(path)?);
+            let (id, path) = (VolumeId::parse(&disk.volume.id)?, AppliancePath::parse(path)?);
             let presence = actors.appliance.volumes.presence(&id, &path).await?;
             let is_gone = matches!(presence, Presence::Absent);
             step.check(

@@ -158,7 +158,7 @@ pub(crate) async fn becomes_overdue(
 
 /// Stops the VM's process on the target, so that its volume can be deleted.
 pub(crate) async fn stop_vm(timeline: &mut Timeline, actors: &Actors, disk: &Disk) -> Result<(), Aborted> {
-    let stop = async |_: &mut Step| actors.cluster.close_device(TARGET, &disk.volume);
+    let stop = async |_: &mut Step| actors.cluster.close_device(TARGET, &disk.volume.id);
     timeline.step("the VM on node-b stops", stop).await
 }
 

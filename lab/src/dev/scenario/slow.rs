@@ -29,7 +29,7 @@ pub(crate) async fn run(timeline: &mut Timeline, actors: &mut Actors) -> Result<
     migration::attach_target(timeline, actors, &mut disk).await?;
     let open = async |_: &mut Step| {
         for node in [SOURCE, TARGET] {
-            actors.cluster.open_device(node, &disk.volume)?;
+            actors.cluster.open_device(node, &disk.volume.id)?;
         }
         Ok(())
     };
@@ -41,7 +41,7 @@ pub(crate) async fn run(timeline: &mut Timeline, actors: &mut Actors) -> Result<
     observe_unchanged(timeline, actors, &disk, deadline).await?;
     let every_controller = actors.cluster.controllers();
     migration::third_node_is_refused(timeline, actors, &disk, &every_controller).await?;
-    let close = async |_: &mut Step| actors.cluster.close_device(SOURCE, &disk.volume);
+    let close = async |_: &mut Step| actors.cluster.close_device(SOURCE, &disk.volume.id);
     timeline.step("the copy is complete: the VM runs only on node-b", close).await?;
     migration::detach_source(timeline, actors, &disk, &killed.name).await?;
     check_history(timeline, actors, &disk, deadline).await?;
@@ -66,7 +66,7 @@ async fn wait_for_report(
 
 /// The leader, and no other replica, reports the migration in its log and its gauge.
 async fn check_report(step: &mut Step, actors: &Actors, disk: &Disk, leader: &Leader) -> anyhow::Result<()> {
-    let fragments = [disk.volume.as_str(), "WARN", "overdue migration", "both sides are in use"];
+    let fragments = [disk.volume.id.as_str(), "WARN", "overdue migration", "both sides are in use"];
     let line = wait_for_line(actors, &leader.name, &fragments).await?;
     step.note(format!("{}: {line}", leader.name));
     check_gauge(step, actors, leader, "1").await
@@ -134,7 +134,7 @@ async fn observe_unchanged(
                     }
                     let phase = running(&volume).map_or("no migration", |migration| &migration.phase);
                     let nodes = [SOURCE, TARGET];
-                    let is_both = nodes.iter().all(|node| actors.cluster.is_connected(node, &disk.volume));
+                    let is_both = nodes.iter().all(|node| actors.cluster.is_connected(node, &disk.volume.id));
                     let connected = if is_both { "both connected" } else { "not both connected" };
                     let reaps = records(&volume, "ReapDecided", deadline.migration).len();
                     let actual = format!("{phase}, {}, {connected}, {reaps} reaps", phases(&volume));

@@ -63,10 +63,10 @@ pub(crate) async fn run(timeline: &mut Timeline, actors: &mut Actors) -> Result<
 async fn move_vm(timeline: &mut Timeline, actors: &Actors, disk: &Disk) -> Result<(), Aborted> {
     timeline
         .step("the VM runs on node-b; node-a's kubelet unpublishes and never unstages", async |step| {
-            actors.cluster.open_device(TARGET, &disk.volume)?;
+            actors.cluster.open_device(TARGET, &disk.volume.id)?;
             actors.leave_staged(disk, SOURCE).await?;
             for node in [SOURCE, TARGET] {
-                let is_connected = actors.cluster.is_connected(node, &disk.volume);
+                let is_connected = actors.cluster.is_connected(node, &disk.volume.id);
                 step.equal(format!("connected on {node}"), true, is_connected);
             }
             Ok(())
@@ -101,7 +101,7 @@ async fn suspend_source(
     timeline
         .step("node-a reports that the volume is unused; its plugin is suspended", async |step| {
             let leader = actors.cluster.leader(Duration::from_millis(LEADER_LIMIT_MS)).await?;
-            let fragments = [disk.volume.as_str(), SOURCE_IS_IDLE, "target node-b: unknown"];
+            let fragments = [disk.volume.id.as_str(), SOURCE_IS_IDLE, "target node-b: unknown"];
             let line = wait_for_line(actors, &leader.name, &fragments).await?;
             step.note(format!("{}: {line}", leader.name));
             let volume = actors.history(&leader.name, disk).await?;
@@ -164,7 +164,7 @@ pub(super) fn reaps(volume: &Volume, deadline: Deadline) -> usize {
 
 fn check_still_connected(step: &mut Step, actors: &Actors, disk: &Disk, volume: &Volume) {
     step.equal("attachments", format!("{SOURCE} Revoking, {TARGET} Granted"), phases(volume));
-    step.equal("connected on node-a", true, actors.cluster.is_connected(SOURCE, &disk.volume));
+    step.equal("connected on node-a", true, actors.cluster.is_connected(SOURCE, &disk.volume.id));
 }
 
 async fn kill_after_decision(
@@ -203,7 +203,7 @@ async fn disconnect_source(
             let mut codes = BTreeSet::new();
             let mut publish = async |actors: &Actors| {
                 let answer = actors.publish(through, disk, THIRD).await?;
-                let is_connected = actors.cluster.is_connected(SOURCE, &disk.volume);
+                let is_connected = actors.cluster.is_connected(SOURCE, &disk.volume.id);
                 codes.insert(answer.code());
                 anyhow::Ok((answer, is_connected))
             };
@@ -284,7 +284,7 @@ fn in_order(facts: &[&str]) -> String {
 /// The reap was decided once, by `decider`, and carried out once, by the node. The order to disconnect may
 /// come from any leader, because the node checks the ledger first.
 fn check_logs(step: &mut Step, actors: &Actors, disk: &Disk, decider: &Leader) -> anyhow::Result<()> {
-    let volume = disk.volume.as_str();
+    let volume = disk.volume.id.as_str();
     let mut deciders = Vec::new();
     for name in actors.cluster.controllers() {
         let reaped = log_lines(actors, &name, &[volume, "node node-a loses the volume"])?;
@@ -333,7 +333,7 @@ async fn reaped_node_is_refused(
             step.equal("publish on node-a, with a free slot", "FAILED_PRECONDITION", answer.code());
             // Kubelet can still unpublish and unstage the volume.
             migration::detach(step, actors, disk, &through, SOURCE).await?;
-            step.equal("connected on node-a", false, actors.cluster.is_connected(SOURCE, &disk.volume));
+            step.equal("connected on node-a", false, actors.cluster.is_connected(SOURCE, &disk.volume.id));
             let answer = actors.publish(&through, disk, SOURCE).await?;
             step.equal("publish on node-a once more", "OK", answer.message());
             let answer = actors.unpublish(&through, disk, SOURCE).await?;
