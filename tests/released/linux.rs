@@ -4,13 +4,13 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use csi_client::create;
-use lab::dev::{Appliance, STORAGE_SERVER, Server};
+use lab::dev::{STORAGE_SERVER, Server};
 use tests::ctl::{ctl_eventually_ok, ctl_ok};
 use tests::requests::{MIB, eventually, retry};
 use tests::{Lab, server, tools};
 
 use crate::files::{self, expect_output, expect_recorded, lose_ledger, unpack};
-use crate::pool::{cluster, expect_content, expect_owned, start_server};
+use crate::pool::{cluster, delete_everything, expect_content, expect_owned, start_server};
 use crate::releases::V0_2;
 
 const RECORDED: &str = "fe73838/linux";
@@ -27,18 +27,7 @@ async fn the_ledger_and_the_pool_open_whole_and_get_their_ids() -> Result<()> {
         expect_output(lab, RECORDED, "snapshots").await?;
         expect_content(lab, RECORDED)?;
         ensure!(lab.ledger().await?.iter().all(|volume| volume.appliance == "default"));
-        let csi = lab.csi("controller-0")?;
-        let listed: serde_json::Value =
-            serde_json::from_str(&ctl_ok(lab, &["snapshots", "-o", "json"]).await?)?;
-        for snapshot in listed["snapshots"].as_array().context("no list")? {
-            let id = snapshot["id"].as_str().context("no ID")?;
-            retry("delete a snapshot", || csi.delete_snapshot(id)).await?;
-        }
-        for volume in lab.ledger().await? {
-            retry("unpublish", || csi.unpublish(&volume.id, "")).await?;
-            retry("delete", || csi.delete(&volume.id)).await?;
-        }
-        server::expect_empty(lab, Appliance::Linux).await
+        delete_everything(lab).await
     })
     .await
 }

@@ -7,7 +7,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 use lab::dev::{Appliance, Cluster, ClusterBuilder, STORAGE_SERVER};
-use tests::requests::eventually;
+use tests::ctl::ctl_ok;
+use tests::requests::{eventually, retry};
 use tests::{Lab, server};
 
 use crate::files;
@@ -78,4 +79,19 @@ pub(crate) async fn expect_owned(lab: &Lab, release: Release) -> Result<()> {
         Ok(())
     })
     .await
+}
+
+/// Deletes all snapshots and volumes, and fails if the server keeps anything.
+pub(crate) async fn delete_everything(lab: &Lab) -> Result<()> {
+    let csi = lab.csi("controller-0")?;
+    let listed: serde_json::Value = serde_json::from_str(&ctl_ok(lab, &["snapshots", "-o", "json"]).await?)?;
+    for snapshot in listed["snapshots"].as_array().context("no list")? {
+        let id = snapshot["id"].as_str().context("no ID")?;
+        retry("delete a snapshot", || csi.delete_snapshot(id)).await?;
+    }
+    for volume in lab.ledger().await? {
+        retry("unpublish", || csi.unpublish(&volume.id, "")).await?;
+        retry("delete", || csi.delete(&volume.id)).await?;
+    }
+    server::expect_empty(lab, Appliance::Linux).await
 }

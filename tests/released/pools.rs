@@ -6,15 +6,14 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use csi_client::create;
 use lab::dev::{ClusterBuilder, STORAGE_SERVER, Server};
-use serde_json::Value;
 use state_machine::POOL_VERSION;
 use tests::connected::ConnectedVolume;
-use tests::ctl::{ctl_eventually_ok, ctl_ok};
-use tests::requests::{MIB, eventually, retry};
+use tests::ctl::ctl_eventually_ok;
+use tests::requests::{MIB, eventually};
 use tests::{Lab, server, tools};
 
 use crate::files::{self, count_attachments, expect_fields, expect_output, lose_ledger, unpack};
-use crate::pool::{cluster, expect_content, expect_owned, restore_exports, start_server};
+use crate::pool::{cluster, delete_everything, expect_content, expect_owned, restore_exports, start_server};
 use crate::releases::{RELEASES, Release};
 
 fn releases() -> impl Iterator<Item = Release> {
@@ -108,17 +107,7 @@ async fn one_pool_opens_whole_and_can_be_emptied() -> Result<()> {
                     .await?;
             }
             expect_content(lab, &recorded)?;
-            let csi = lab.csi("controller-0")?;
-            let listed: Value = serde_json::from_str(&ctl_ok(lab, &["snapshots", "-o", "json"]).await?)?;
-            for snapshot in listed["snapshots"].as_array().context("no list")? {
-                let id = snapshot["id"].as_str().context("no ID")?;
-                retry("delete a snapshot", || csi.delete_snapshot(id)).await?;
-            }
-            for volume in lab.ledger().await? {
-                retry("unpublish", || csi.unpublish(&volume.id, "")).await?;
-                retry("delete", || csi.delete(&volume.id)).await?;
-            }
-            server::expect_empty(lab, lab::dev::Appliance::Linux).await
+            delete_everything(lab).await
         })
         .await
         .context(release.version)?;
