@@ -3,7 +3,7 @@
 //! With the argument `pair`, it sets up two such machines as a mirrored pair instead, and with `upgrade` it upgrades two from the
 //! last release. `upgrade-0.3.0` starts from that release instead.
 //! `encryption`, `encryption-tpm` and `encryption-pair` select the parts about encrypted pools.
-//! `installation` is the gate's short run: the program as in the manual, a reboot, and the package.
+//! `installation` is the gate's short run: the program as in the manual, a reboot, and the package. `--list` has all names.
 
 mod setup_encryption;
 mod setup_pair;
@@ -13,12 +13,14 @@ mod setup_upgrade;
 use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, ExitCode};
 use std::time::Instant;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use backend::{ApplianceConfig, ApplianceKind, Backend, DiskSpec, ExportSpec, Host};
+use clap::Parser;
 use lab::freshness::file_of_release;
+use libtest_mimic::{Arguments, Trial};
 use serde_json::Value;
 use state_machine::{AppliancePath, ByteSize, Generation, HostAddress, NodeId, Nqn, VolumeId};
 use tests::tools;
@@ -50,8 +52,40 @@ const UNDO: &str = "systemctl disable --now rds-csi-exports rds-csi-pool
     rm -rf /etc/rds-csi /usr/bin/rds-csi /usr/lib/rds-csi /usr/lib/systemd/system/rds-csi* /var/lib/rds-csi*
     systemctl daemon-reload";
 
-fn main() -> Result<()> {
-    if !std::env::args().any(|argument| argument == "--in-namespace") {
+#[derive(Parser)]
+struct Options {
+    #[command(flatten)]
+    harness: Arguments,
+    #[arg(long, hide = true)]
+    in_namespace: bool,
+}
+
+fn main() -> Result<ExitCode> {
+    let Options { mut harness, in_namespace } = Options::parse();
+    let started = Instant::now();
+    let pass = move |name: &str| println!("PASS after {:4} s  {name}", started.elapsed().as_secs());
+    let trials = vec![
+        trial("server", move || single_server(pass)),
+        trial("installation", move || installation(pass)),
+        trial("pair", move || setup_pair::run(pass)),
+        trial("upgrade", move || setup_upgrade::run(setup_upgrade::LAST_RELEASE, pass)),
+        trial("upgrade-0.3.0", move || setup_upgrade::run(setup_upgrade::RELEASE_WITH_SUDO, pass)),
+        trial("encryption", move || setup_encryption::run(pass)),
+        trial("encryption-tpm", move || setup_encryption::with_tpm(pass)),
+        trial("encryption-pair", move || setup_encryption::of_pair(pass)),
+    ];
+    if harness.list {
+        return Ok(libtest_mimic::run(&harness, trials).exit_code());
+    }
+    // Each case needs a network namespace and a directory of its own, so a run has one.
+    harness.exact = true;
+    harness.test_threads = Some(1);
+    let name = harness.filter.get_or_insert_with(|| "server".to_owned()).clone();
+    ensure!(
+        trials.iter().any(|trial| !harness.is_filtered_out(trial)),
+        "{name} selects no case; --list shows all names"
+    );
+    if !in_namespace {
         let error = Command::new("unshare")
             .args(["--net", "sh", "-ec", NAMESPACE])
             .arg(std::env::current_exe()?)
@@ -61,24 +95,13 @@ fn main() -> Result<()> {
     }
     let directory = tempfile::tempdir()?;
     std::env::set_current_dir(&directory)?;
-    tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(run())
+    Ok(libtest_mimic::run(&harness, trials).exit_code())
 }
 
-async fn run() -> Result<()> {
-    let started = Instant::now();
-    let pass = |name: &str| println!("PASS after {:4} s  {name}", started.elapsed().as_secs());
-    let mode = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
-    match mode.as_deref() {
-        None => single_server(pass).await,
-        Some("installation") => installation(pass).await,
-        Some("pair") => setup_pair::run(pass).await,
-        Some("upgrade") => setup_upgrade::run(setup_upgrade::LAST_RELEASE, pass).await,
-        Some("upgrade-0.3.0") => setup_upgrade::run(setup_upgrade::RELEASE_WITH_SUDO, pass).await,
-        Some("encryption") => setup_encryption::run(pass).await,
-        Some("encryption-tpm") => setup_encryption::with_tpm(pass).await,
-        Some("encryption-pair") => setup_encryption::of_pair(pass).await,
-        Some(other) => bail!("unknown argument {other}; the header of tests/vm/setup.rs lists them"),
-    }
+fn trial<F: Future<Output = Result<()>>>(name: &str, case: impl FnOnce() -> F + Send + 'static) -> Trial {
+    Trial::test(name, || {
+        tokio::runtime::Runtime::new()?.block_on(case()).map_err(|error| format!("{error:#}").into())
+    })
 }
 
 /// Returns the server, which exports a volume, and its values.
