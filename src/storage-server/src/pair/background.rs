@@ -1,44 +1,55 @@
 //! Work that may wait for a disk for ever, and so must not run in the member's thread.
 
 use std::io;
-use std::thread::{self, JoinHandle, sleep};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tasks::{block_for, now};
+use tokio::time::Instant;
 
 pub(super) const POLL: Duration = Duration::from_millis(10);
 
 /// If it is dropped, the work goes on, and its result is lost.
 pub(super) struct Job<T> {
-    thread: JoinHandle<io::Result<T>>,
+    /// The thread has the other reference until it ends.
+    result: Arc<Mutex<Option<io::Result<T>>>>,
     begun: Instant,
 }
 
 impl<T: Send + 'static> Job<T> {
     pub(super) fn start(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<Self> {
-        Ok(Self {
-            thread: thread::Builder::new().name("pair".to_owned()).spawn(work)?,
-            begun: Instant::now(),
-        })
+        let result = Arc::new(Mutex::new(None));
+        let shared = result.clone();
+        tasks::spawn_thread("pair", move || {
+            let outcome = work();
+            *shared.lock() = Some(outcome);
+        })?;
+        Ok(Self { result, begun: now() })
     }
 
     pub(super) fn age(&self) -> Duration {
-        self.begun.elapsed()
+        now() - self.begun
     }
 
     pub(super) fn has_ended(&self) -> bool {
-        self.thread.is_finished()
+        Arc::strong_count(&self.result) == 1
     }
 
     pub(super) fn ends_within(&self, limit: Duration) -> bool {
-        let deadline = Instant::now() + limit;
-        while !self.has_ended() && Instant::now() < deadline {
-            sleep(POLL);
+        let deadline = now() + limit;
+        while !self.has_ended() && now() < deadline {
+            block_for(POLL);
         }
         self.has_ended()
     }
 
     /// Waits for the end.
     pub(super) fn result(self) -> io::Result<T> {
-        self.thread.join().unwrap_or_else(|_| Err(io::Error::other("a thread has panicked")))
+        while !self.has_ended() {
+            block_for(POLL);
+        }
+        self.result.lock().take().unwrap_or_else(|| Err(io::Error::other("a thread has panicked")))
     }
 }
 
@@ -61,13 +72,24 @@ impl<T: Send + 'static> Repeated<T> {
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Option<io::Result<T>> {
         if let Some(ended) = self.job.take_if(|job| job.has_ended()) {
-            self.ended_at = Some(Instant::now());
+            self.ended_at = Some(now());
             return Some(ended.result());
         }
-        if is_wanted && self.job.is_none() && self.ended_at.is_none_or(|at| at.elapsed() >= self.pause) {
+        if is_wanted && self.job.is_none() && self.ended_at.is_none_or(|at| now() - at >= self.pause) {
             // The next call tries again.
             self.job = Job::start(work).ok();
         }
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_panic_is_the_error_of_its_job() {
+        assert_eq!(Job::start(|| Ok(7)).unwrap().result().unwrap(), 7);
+        Job::<()>::start(|| panic!("on purpose")).unwrap().result().unwrap_err();
     }
 }

@@ -12,9 +12,10 @@ use appliance::pair::messages::link_name;
 use super::address::check_arping;
 use super::cache::{self, CACHE_REMEDY};
 use super::config::PairConfig;
-use super::drbd::{Drbd, check_kernel};
 use super::files::{Mark, PairFiles};
-use super::{readiness, refuse_stuck, requests, tool};
+use super::linux::{check_kernel, listing_of_requests, refuse_stuck};
+use super::server::{Files, Server};
+use super::{readiness, tool};
 use crate::check::{Outcome, ok, warning};
 use crate::config::ServerConfig;
 use crate::nvmet::Nvmet;
@@ -78,7 +79,7 @@ pub(crate) fn state(config: &ServerConfig, pair: &PairConfig) -> Outcome {
     }
     let is_running = UnixStream::connect(files.transient("socket")).is_ok();
     let port = config.listen.port();
-    let facts = Drbd::new(pair.clone(), files.clone(), port).facts()?.filter(|_| is_running);
+    let facts = Server::of(config)?.drbd.facts()?.filter(|_| is_running);
     if facts.is_none() && pair.disk.exists() {
         cache::check(&pair.disk, &files)?;
     }
@@ -95,7 +96,7 @@ pub(crate) fn state(config: &ServerConfig, pair: &PairConfig) -> Outcome {
         files.is_marked(Mark::Maintenance).then(|| format!("I/O waits for {}", config.command(Remedy::EndMaintenance))),
         (!facts.is_primary).then(|| readiness::obstacle(config, pair)).flatten().map(|why| format!("it could not serve: {why}")),
         cache::volatile_cache(&pair.disk).map(|why| format!("{why}; {CACHE_REMEDY}")),
-        (!requests::listing(port).exists()).then(|| {
+        (!listing_of_requests(port).exists()).then(|| {
             "debugfs is not mounted at /sys/kernel/debug, so the standby is connected only at a moment without I/O".to_owned()
         }),
     ];

@@ -1,27 +1,21 @@
 //! The mainline kernel's DRBD 8.4, driven with drbdsetup. It needs no configuration file.
 
-use std::fs;
+use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use appliance::pair::{Disk, Facts, Link, STUCK_REQUEST};
+use tasks::{block_for, now};
+use tokio::time::Instant;
 
 use super::config::PairConfig;
-use super::files::{METADATA, PairFiles, RUNTIME_DIRECTORY};
-use super::metadata::Metadata;
-use super::{disk, requests, tool};
-use crate::config::ServerConfig;
-use crate::durable::{at, if_there};
+use super::files::{Mark, name_of};
+use super::requests::{self, Request};
+use super::server::{DrbdDriver, Files};
 
-const STATUS: &str = "/proc/drbd";
-/// `deploy/server/drbd-handler`.
-const HANDLER: &str = "/usr/lib/rds-csi/drbd-handler";
-const HELPER_PARAMETER: &str = "/sys/module/drbd/parameters/usermode_helper";
-/// The name that the distributions' `drbdsetup` passes its arguments on to.
-const SETUP_PROGRAMS: [&str; 2] = ["/usr/lib/drbd/drbdsetup-84", "/lib/drbd/drbdsetup-84"];
+pub(super) const STATUS: &str = "/proc/drbd";
 
 /// How long a deposed primary waits for its disk before it reports the problem, and tries again.
 const DISK_TIMEOUT: Duration = Duration::from_secs(20);
@@ -58,121 +52,94 @@ pub const LINK_OPTIONS: [&str; 8] = [
     "--verify-alg=crc32c",
 ];
 
-#[derive(Debug, Clone)]
 pub(super) struct Drbd {
+    pub(super) driver: Arc<dyn DrbdDriver>,
+    files: Arc<dyn Files>,
     config: PairConfig,
-    files: PairFiles,
-    port: u16,
+    /// That of the resource.
+    name: String,
     /// The port as text.
     minor: String,
 }
 
-/// Fails unless the loaded module is the mainline kernel's, and has no resource of another program.
-pub fn check_kernel() -> io::Result<()> {
-    let status = read_status()?;
-    if !status.starts_with("version: 8.4.") {
-        return Err(io::Error::other(format!(
-            "the module drbd has {}, but a pair needs the mainline kernel's 8.4; remove drbd-dkms",
-            status.lines().next().unwrap_or_default()
-        )));
-    }
-    let minors = status.lines().filter(|line| line.contains(" cs:") && !line.contains("Unconfigured"));
-    let mut minors = minors.filter_map(|line| Some(line.split_once(':')?.0.trim()));
-    match minors.find(|minor| !Path::new(RUNTIME_DIRECTORY).join(format!("pair-{minor}")).exists()) {
-        None => Ok(()),
-        Some(minor) => Err(io::Error::other(format!(
-            "another program uses /dev/drbd{minor}, and DRBD has one handler for the whole machine; use a machine without it"
-        ))),
-    }
-}
-
-/// What a copy of this port's pool needs, which is the size of the smaller disk. `None` while DRBD does not have the pool.
-pub fn mirrored_bytes(port: u16) -> Option<u64> {
-    let sectors: u64 = fs::read_to_string(format!("/sys/block/drbd{port}/size")).ok()?.trim().parse().ok()?;
-    sectors.checked_mul(512).filter(|bytes| *bytes > 0)
-}
-
-fn read_status() -> io::Result<String> {
-    let absent = || io::Error::other("the kernel module drbd is not loaded; run `modprobe drbd`");
-    if_there(fs::read_to_string(STATUS)).map_err(at(Path::new(STATUS)))?.ok_or_else(absent)
-}
-
-pub(super) fn setup_program() -> &'static str {
-    SETUP_PROGRAMS.into_iter().find(|path| Path::new(path).exists()).unwrap_or("drbdsetup")
-}
-
-fn setup(arguments: &[&str]) -> io::Result<()> {
-    tool(setup_program(), arguments).map(drop)
+pub(super) fn device_of(minor: impl Display) -> String {
+    format!("/dev/drbd{minor}")
 }
 
 impl Drbd {
-    pub(super) fn new(config: PairConfig, files: PairFiles, port: u16) -> Self {
-        Self { config, files, port, minor: port.to_string() }
-    }
-
-    pub(super) fn of(config: &ServerConfig) -> io::Result<Self> {
-        Ok(Self::new(config.require_pair()?.clone(), PairFiles::of(config), config.listen.port()))
+    pub(super) fn new(
+        config: PairConfig,
+        port: u16,
+        files: Arc<dyn Files>,
+        driver: Arc<dyn DrbdDriver>,
+    ) -> Self {
+        Self { driver, files, config, name: name_of(port), minor: port.to_string() }
     }
 
     pub(super) fn device(&self) -> String {
-        format!("/dev/drbd{}", self.minor)
+        device_of(&self.minor)
     }
 
     /// The facts that DRBD has; `None` if it does not have this pair's disk or link.
     pub(super) fn facts(&self) -> io::Result<Option<Facts>> {
-        parse(&read_status()?, &self.minor)
+        parse(&self.driver.status()?, &self.minor)
     }
 
     /// See [`Facts::has_stuck_request`]. I/O has not been suspended after `since`.
     pub(super) fn has_stuck_request(&self, since: Instant) -> io::Result<Option<bool>> {
-        let is_idle = counter(&read_status()?, &self.minor, "ap:") == Some(0);
-        Ok(if is_idle { Some(false) } else { requests::is_stuck(self.port, since) })
+        if counter(&self.driver.status()?, &self.minor, "ap:") == Some(0) {
+            return Ok(Some(false));
+        }
+        let elapsed = now() - since;
+        Ok(self.driver.oldest_requests().and_then(|listing| requests::judge(&listing, elapsed)))
+    }
+
+    /// See [`requests::refuse_stuck`].
+    pub(super) fn refuse_stuck(&self) -> io::Result<()> {
+        requests::refuse_stuck(self.driver.oldest_requests())
+    }
+
+    /// None without debugfs.
+    pub(super) fn oldest_requests(&self) -> Vec<Request> {
+        self.driver.oldest_requests().and_then(|listing| requests::parse(&listing)).unwrap_or_default()
     }
 
     /// The KiB of data that were sent since the last [`Self::connect`].
     pub(super) fn sent(&self) -> io::Result<Option<u64>> {
-        Ok(counter(&read_status()?, &self.minor, "ns:"))
+        Ok(counter(&self.driver.status()?, &self.minor, "ns:"))
     }
 
     /// Whether DRBD still flushes the disk for the primary's writes.
     pub(super) fn flushes(&self) -> io::Result<bool> {
-        Ok(lines_of(&read_status()?, &self.minor).nth(1).is_none_or(|counters| counters.contains(" wo:f ")))
+        Ok(lines_of(&self.driver.status()?, &self.minor)
+            .nth(1)
+            .is_none_or(|counters| counters.contains(" wo:f ")))
     }
 
     /// The handler permits only what [`Self::promote`] asks for. After a loss of the link, I/O stays suspended until [`Self::resume`].
     pub(super) fn install_handler(&self) -> io::Result<()> {
-        if_there(fs::remove_file(self.files.transient("permit")))?;
-        tool(HANDLER, &["try-out"])?;
-        fs::write(HELPER_PARAMETER, HANDLER).map_err(at(Path::new(HELPER_PARAMETER)))
-    }
-
-    pub(super) fn metadata(&self) -> Metadata<'_> {
-        Metadata { disk: &self.config.disk, files: &self.files, minor: &self.minor }
+        self.files.set_mark(Mark::Permit, false)?;
+        self.driver.install_handler()
     }
 
     pub(super) fn attach(&self) -> io::Result<()> {
-        if let Err(error) = disk::refuse_discards_on_luks(&self.config.disk) {
-            tracing::warn!(%error, "cannot turn discards off; do not trim the pool");
-        }
         // New metadata takes the whole disk. After a forced promotion, DRBD would then refuse a standby with a smaller one. So the
         // device begins with the size of the file system, which the metadata keeps until a connection shows that both have more.
-        if !self.files.kept(METADATA).try_exists()? {
-            let bytes = disk::file_system_bytes(&self.config.disk)?;
-            if bytes < self.metadata().usable_bytes()? {
-                self.attach_with(&[&format!("--size={}s", bytes / 512)])?;
-            }
+        if let Some(bytes) = self.driver.prepare_disk()? {
+            self.attach_with(&[&format!("--size={}s", bytes / 512)])?;
         }
         self.attach_with(&[])
     }
 
     fn attach_with(&self, options: &[&str]) -> io::Result<()> {
         self.down()?;
-        let (name, disk) = (&self.files.name, self.config.disk.display().to_string());
+        let name = &self.name;
+        let disk = self.config.disk.display().to_string();
         let rate = format!("--c-max-rate={}M", self.config.resync_mib_per_second);
-        self.metadata().open(|device, kind| {
-            setup(&["new-resource", name, "--on-no-data-accessible=suspend-io"])?;
-            setup(&["new-minor", name, &self.minor, "0"])?;
-            setup(
+        self.driver.open_metadata(&|device, kind| {
+            self.driver.setup(&["new-resource", name, "--on-no-data-accessible=suspend-io"])?;
+            self.driver.setup(&["new-minor", name, &self.minor, "0"])?;
+            self.driver.setup(
                 &[&["attach", &self.minor, &disk, device, kind, &rate][..], &DISK_OPTIONS, options].concat(),
             )
         })
@@ -180,13 +147,13 @@ impl Drbd {
 
     pub(super) fn forget(&self) -> io::Result<()> {
         self.down()?;
-        self.files.remove_metadata()
+        self.driver.remove_metadata()
     }
 
     /// Succeeds if the resource does not exist. An orderly disconnection would let the peer go on without the ledger.
     pub(super) fn down(&self) -> io::Result<()> {
         self.disconnect()?;
-        setup(&["down", &self.files.name])
+        self.driver.setup(&["down", &self.name])
     }
 
     fn ends(&self) -> [String; 2] {
@@ -195,10 +162,11 @@ impl Drbd {
     }
 
     pub(super) fn connect(&self, gives_way: bool) -> io::Result<()> {
-        let ([own, peer], secret) = (self.ends(), format!("--shared-secret={}", self.files.secret()?));
-        let mut arguments = vec!["connect", &self.files.name, &own, &peer, &secret];
+        let [own, peer] = self.ends();
+        let secret = format!("--shared-secret={}", self.driver.secret()?);
+        let mut arguments = vec!["connect", &self.name, &own, &peer, &secret];
         arguments.extend(LINK_OPTIONS.into_iter().chain(gives_way.then_some("--discard-my-data")));
-        setup(&arguments)
+        self.driver.setup(&arguments)
     }
 
     pub(super) fn disconnect(&self) -> io::Result<()> {
@@ -206,34 +174,34 @@ impl Drbd {
             return Ok(());
         }
         let [own, peer] = self.ends();
-        setup(&["disconnect", &own, &peer, "--force"])
+        self.driver.setup(&["disconnect", &own, &peer, "--force"])
     }
 
     pub(super) fn promote(&self, is_alone: bool, is_forced: bool) -> io::Result<()> {
         if is_alone {
-            self.files.open_transient("permit")?;
+            self.files.set_mark(Mark::Permit, true)?;
         }
-        let promoted = setup(&Vec::from_iter(
+        let promoted = self.driver.setup(&Vec::from_iter(
             ["primary", &self.minor].into_iter().chain(is_forced.then_some("--force")),
         ));
-        if_there(fs::remove_file(self.files.transient("permit")))?;
+        self.files.set_mark(Mark::Permit, false)?;
         promoted
     }
 
     pub(super) fn demote(&self) -> io::Result<()> {
-        setup(&["secondary", &self.minor])
+        self.driver.setup(&["secondary", &self.minor])
     }
 
     pub(super) fn resume(&self) -> io::Result<()> {
-        setup(&["resume-io", &self.minor])
+        self.driver.setup(&["resume-io", &self.minor])
     }
 
     /// Ends all I/O, also what is suspended. Nothing reaches the disk any more.
     pub(super) fn fail_io(&self) -> io::Result<()> {
         // The kernel panics if the disk completes a request after a forced detach.
-        self.hold_io(Instant::now())?;
+        self.hold_io(now())?;
         if self.facts()?.is_some_and(|facts| facts.disk != Disk::Failed) {
-            setup(&["detach", &self.minor, "--force"])?;
+            self.driver.setup(&["detach", &self.minor, "--force"])?;
         }
         self.resume()
     }
@@ -242,17 +210,17 @@ impl Drbd {
     /// fail at once, so that the server goes on reporting.
     pub(super) fn hold_io(&self, since: Instant) -> io::Result<()> {
         if self.facts()?.is_some_and(|facts| facts.disk != Disk::Failed && !facts.is_suspended) {
-            setup(&["suspend-io", &self.minor])?;
+            self.driver.setup(&["suspend-io", &self.minor])?;
         }
         let deadline = since + DISK_TIMEOUT;
-        while counter(&read_status()?, &self.minor, "lo:") != Some(0) {
-            if Instant::now() > deadline {
+        while counter(&self.driver.status()?, &self.minor, "lo:") != Some(0) {
+            if now() > deadline {
                 return Err(io::Error::other(format!(
                     "pair.disk: {} does not complete its requests, so it cannot be detached; if that lasts, reset the server",
                     self.config.disk.display()
                 )));
             }
-            sleep(DISK_POLL);
+            block_for(DISK_POLL);
         }
         Ok(())
     }
@@ -262,23 +230,23 @@ impl Drbd {
         if !self.facts()?.is_some_and(|facts| facts.is_source() && facts.link == Link::Off) {
             return Err(io::Error::other("only a primary without a link may mount the pool past DRBD"));
         }
-        setup(&["invalidate-remote", &self.minor])
+        self.driver.setup(&["invalidate-remote", &self.minor])
     }
 
     /// Makes both servers use what both disks have. The standby then gets a copy of the new part.
     pub(super) fn resize(&self) -> io::Result<()> {
         self.refuse_stuck_request()?;
-        setup(&["resize", &self.minor])
+        self.driver.setup(&["resize", &self.minor])
     }
 
     /// For a command that holds back all I/O until no request is open.
     fn refuse_stuck_request(&self) -> io::Result<()> {
-        let begun = Instant::now();
-        while begun.elapsed() < REQUESTS_TIMEOUT {
+        let begun = now();
+        while now() - begun < REQUESTS_TIMEOUT {
             match self.has_stuck_request(begun)? {
                 Some(false) => return Ok(()),
                 Some(true) => return Err(io::Error::other(STUCK_REQUEST)),
-                None => sleep(DISK_POLL),
+                None => block_for(DISK_POLL),
             }
         }
         Err(io::Error::other(

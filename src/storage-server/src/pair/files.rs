@@ -12,13 +12,17 @@
 //! ```
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use appliance::pair::Note;
+use tempfile::NamedTempFile;
 
+use super::server::Files;
 use crate::config::ServerConfig;
 use crate::durable::{self, at, if_there};
+use crate::platform::Hold;
 
 /// The name of the note's file.
 pub const NOTE: &str = "note.json";
@@ -29,6 +33,12 @@ pub const REFUSES_CACHE: &str = "no-cache";
 pub const METADATA_ON_DISK: &str = "metadata-on-disk";
 pub(super) const METADATA: &str = "metadata";
 pub(super) const RUNTIME_DIRECTORY: &str = "/run/rds-csi";
+const SECRET: &str = "secret";
+const VERIFIED: &str = "verified";
+/// The transient file that a verification or a repair has locked.
+pub(super) const VERIFYING: &str = "verifying";
+/// The transient file with this server's question, which counts while its asker has the file locked.
+const QUESTION: &str = "question";
 /// One sector, which a power cut leaves whole.
 const NOTE_BYTES: usize = 512;
 /// DRBD accepts 63 characters.
@@ -36,7 +46,7 @@ const SECRET_BYTES: usize = 24;
 
 /// An empty transient file, by which a fact outlives the process, or reaches another one.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Mark {
+pub enum Mark {
     /// The disk was detached on purpose, and has not failed.
     Abandoning,
     Exporting,
@@ -48,6 +58,25 @@ pub(super) enum Mark {
     Unmounted,
     /// The last primary has found more differences than it has saved.
     UnsavedDifferences,
+    /// DRBD's handler lets this server go on without the other one.
+    Permit,
+}
+
+/// A small file with content.
+#[derive(Debug, Clone, Copy)]
+pub enum Item<'a> {
+    /// Transient: the number that was drawn at the last attachment.
+    Incarnation,
+    /// Transient: what DRBD had sent at the last look at a working disk, if there was no link then.
+    SentWhileAlone,
+    /// Transient: the other server's last letter.
+    Inbox,
+    /// Set-up writes it.
+    Secret,
+    /// The file by which 0.4.0 schedules and reports verifications. A server without the pool reports by it too.
+    Verified,
+    /// The file of this name in the pool's directory for verifications.
+    InPool(&'a str),
 }
 
 impl Mark {
@@ -60,20 +89,31 @@ impl Mark {
             Self::Maintenance => "maintenance",
             Self::Unmounted => "unmounted",
             Self::UnsavedDifferences => "unsaved-differences",
+            Self::Permit => "permit",
         }
     }
 }
 
+/// The name of the pair's directories, and of DRBD's resource.
+pub(super) fn name_of(port: u16) -> String {
+    format!("pair-{port}")
+}
+
 #[derive(Debug, Clone)]
 pub struct PairFiles {
-    /// Also the name of DRBD's resource.
-    pub(super) name: String,
+    name: String,
     state_directory: PathBuf,
+    /// The directory of [`Item::InPool`].
+    in_pool: PathBuf,
 }
 
 impl PairFiles {
     pub fn of(config: &ServerConfig) -> Self {
-        Self { name: format!("pair-{}", config.listen.port()), state_directory: config.state_directory() }
+        Self {
+            name: name_of(config.listen.port()),
+            state_directory: config.state_directory(),
+            in_pool: config.directory.join(".rds-csi/verification"),
+        }
     }
 
     /// A file that is kept across reboots.
@@ -90,17 +130,6 @@ impl PairFiles {
         let path = self.transient(name);
         path.parent().map_or(Ok(()), durable::create_directory_unsynced)?;
         File::options().append(true).create(true).open(&path).map_err(at(&path))
-    }
-
-    pub(super) fn is_marked(&self, mark: Mark) -> bool {
-        self.transient(mark.name()).exists()
-    }
-
-    pub(super) fn set_mark(&self, mark: Mark, holds: bool) -> io::Result<()> {
-        if holds {
-            return self.open_transient(mark.name()).map(drop);
-        }
-        if_there(fs::remove_file(self.transient(mark.name()))).map(drop)
     }
 
     /// A process that has this file open is killed before the pool is unmounted.
@@ -136,16 +165,6 @@ impl PairFiles {
         }
     }
 
-    pub(super) fn store_note(&self, note: &Note) -> io::Result<()> {
-        let (path, text) = (self.kept(NOTE), format!("{:NOTE_BYTES$}", serde_json::to_string(note)?));
-        // In place if possible, which also works on a full file system.
-        if text.len() == NOTE_BYTES && fs::metadata(&path).is_ok_and(|found| found.len() == NOTE_BYTES as u64)
-        {
-            return durable::overwrite(&path, text.as_bytes());
-        }
-        durable::replace(&path, text.as_bytes())
-    }
-
     /// The next attachment then takes the copy for incomplete.
     pub fn remove_metadata(&self) -> io::Result<()> {
         durable::remove(&self.kept(METADATA))
@@ -166,12 +185,102 @@ impl PairFiles {
     }
 
     pub fn secret(&self) -> io::Result<String> {
-        let path = self.kept("secret");
+        let path = self.kept(SECRET);
         let text = fs::read_to_string(&path).map_err(at(&path))?.trim().to_owned();
         let damaged =
             || io::Error::other(format!("{} is damaged; copy it from the other server", path.display()));
         Self::is_secret(&text).then_some(text).ok_or_else(damaged)
     }
+}
+
+impl Files for PairFiles {
+    fn is_marked(&self, mark: Mark) -> bool {
+        self.transient(mark.name()).exists()
+    }
+
+    fn set_mark(&self, mark: Mark, holds: bool) -> io::Result<()> {
+        if holds {
+            return self.open_transient(mark.name()).map(drop);
+        }
+        if_there(fs::remove_file(self.transient(mark.name()))).map(drop)
+    }
+
+    fn store_note(&self, note: &Note) -> io::Result<()> {
+        let (path, text) = (self.kept(NOTE), format!("{:NOTE_BYTES$}", serde_json::to_string(note)?));
+        // In place if possible, which also works on a full file system.
+        if text.len() == NOTE_BYTES && fs::metadata(&path).is_ok_and(|found| found.len() == NOTE_BYTES as u64)
+        {
+            return durable::overwrite(&path, text.as_bytes());
+        }
+        durable::replace(&path, text.as_bytes())
+    }
+
+    fn path(&self, item: Item<'_>) -> PathBuf {
+        match item {
+            Item::Incarnation => self.transient("incarnation"),
+            Item::SentWhileAlone => self.transient("sent-while-alone"),
+            Item::Inbox => self.transient("inbox"),
+            Item::Secret => self.kept(SECRET),
+            Item::Verified => self.kept(VERIFIED),
+            Item::InPool(name) => self.in_pool.join(name),
+        }
+    }
+
+    fn read(&self, item: Item<'_>) -> io::Result<Vec<u8>> {
+        let path = self.path(item);
+        fs::read(&path).map_err(at(&path))
+    }
+
+    fn write(&self, item: Item<'_>, content: &[u8]) -> io::Result<()> {
+        match item {
+            Item::Incarnation | Item::SentWhileAlone => fs::write(self.path(item), content),
+            Item::Inbox => replace_transient(&self.path(item), content).map(drop),
+            Item::Secret => self.keep(SECRET, content),
+            Item::Verified => self.keep(VERIFIED, content),
+            Item::InPool(_) => {
+                // Without its parent, so that nothing is written to the bare mount point.
+                match fs::create_dir(&self.in_pool) {
+                    Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                    created => created.map_err(at(&self.in_pool))?,
+                }
+                durable::replace(&self.path(item), content)
+            }
+        }
+    }
+
+    fn remove(&self, item: Item<'_>) -> io::Result<()> {
+        if_there(fs::remove_file(self.path(item))).map(drop)
+    }
+
+    fn modified_at(&self, item: Item<'_>) -> Option<SystemTime> {
+        fs::metadata(self.path(item)).and_then(|found| found.modified()).ok()
+    }
+
+    fn try_lock_verification(&self) -> io::Result<Option<Hold>> {
+        let lock = self.open_transient(VERIFYING)?;
+        Ok(if lock.try_lock().is_ok() { Some(Box::new(lock)) } else { None })
+    }
+
+    fn post_question(&self, question: &[u8]) -> io::Result<Hold> {
+        let file = replace_transient(&self.transient(QUESTION), question)?;
+        file.lock()?;
+        Ok(Box::new(file))
+    }
+
+    fn posted_question(&self) -> Option<String> {
+        let file = File::open(self.transient(QUESTION)).ok()?;
+        if file.try_lock_shared().is_ok() {
+            return None;
+        }
+        io::read_to_string(file).ok()
+    }
+}
+
+/// In one step, for the other process.
+fn replace_transient(path: &Path, content: &[u8]) -> io::Result<File> {
+    let mut file = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
+    file.write_all(content)?;
+    Ok(file.persist(path)?)
 }
 
 #[cfg(test)]

@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 use appliance::pair::Link;
 
 use super::check::has_pool;
-use super::drbd::{Drbd, mirrored_bytes};
+use super::linux::{Linux, mirrored_bytes};
 use super::not_primary;
+use super::server::Server;
 use crate::config::ServerConfig;
 use crate::pool::size;
 
@@ -26,11 +27,13 @@ pub(crate) fn grow_device(
     if !has_pool(config) {
         return Err(not_primary().into());
     }
-    let (drbd, mirrored) = (Drbd::of(config)?, || mirrored_bytes(config.listen.port()).unwrap_or_default());
+    let drbd = &Server::of(config)?.drbd;
+    let linux = Linux::of(config)?;
+    let mirrored = || mirrored_bytes(config.listen.port()).unwrap_or_default();
     if drbd.require_mirror()?.link == Link::Verifying {
         return Err(io::Error::other("the copies are being verified; try again when that has ended"));
     }
-    let (before, usable) = (mirrored(), drbd.metadata().usable_bytes()?);
+    let (before, usable) = (mirrored(), linux.metadata().usable_bytes()?);
     if usable < before + min_room_bytes {
         return Ok(None);
     }
@@ -44,7 +47,7 @@ pub(crate) fn grow_device(
             "{room}; would grow the mirror and the file system as far as the standby's disk allows"
         )));
     }
-    drbd.metadata().fit()?;
+    linux.metadata().fit()?;
     for _ in 0..ATTEMPTS {
         drbd.resize()?;
         let deadline = Instant::now() + ANSWER_TIMEOUT;

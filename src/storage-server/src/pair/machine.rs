@@ -1,29 +1,22 @@
 //! The facts and the actions of a pair's member on this machine.
 
-use std::fs::{self, File};
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use appliance::pair::{Action, Disk, Facts, Link, Machine, Note, Reading, Writing};
 use state_machine::Incarnation;
+use tasks::now;
+use tokio::time::Instant;
 
-use super::address::FloatingAddress;
 use super::background::Job;
-use super::config::PairConfig;
-use super::drbd::{Drbd, mirrored_bytes};
-use super::files::{Mark, PairFiles};
-use super::parts::{INCARNATION, Parts};
+use super::files::{Item, Mark};
+use super::parts::Parts;
 use super::reading::{Progress, Proof};
+use super::server::{PoolService, Server};
 use super::writing::{Waits, WriteClock};
-use super::{cache, maintenance, mount, refuse_stuck, requests};
-use crate::durable::{self, at, if_there};
-use crate::file_system::is_shut_down;
-use crate::firewall;
-use crate::owner::Owner;
+use crate::durable::at;
 
-/// A transient file with what DRBD had sent at the last look at a working disk, if there was no link then.
-const SENT_WHILE_ALONE: &str = "sent-while-alone";
 /// A job that takes longer goes on in the background, so that the server keeps reporting.
 const JOB_WAIT: Duration = Duration::from_millis(400);
 /// A job that takes longer than these is a problem. A mount may have gigabytes of log to replay.
@@ -35,8 +28,8 @@ const FIRST_ANNOUNCEMENTS: Duration = Duration::from_millis(500);
 const LATER_ANNOUNCEMENTS: Duration = Duration::from_secs(3);
 
 pub(super) struct ThisMachine {
-    pub(super) parts: Arc<Parts>,
-    address: FloatingAddress,
+    pub(super) server: Arc<Server>,
+    parts: Parts,
     is_open: Option<bool>,
     /// The last announcement, and the pause after it.
     announced: (Instant, Duration),
@@ -51,19 +44,18 @@ pub(super) struct ThisMachine {
 }
 
 impl ThisMachine {
-    pub(super) fn new(owner: Arc<Owner>, pair: PairConfig) -> io::Result<Self> {
-        let config = owner.config().clone();
-        let (files, drbd, address) = (PairFiles::of(&config), Drbd::of(&config)?, FloatingAddress::of(&pair));
-        write_closing_script(&files, config.listen.port(), &address)?;
+    pub(super) fn new(server: Arc<Server>, service: Arc<dyn PoolService>) -> io::Result<Self> {
+        let Server { drbd, files, network, .. } = &*server;
+        network.prepare_closing()?;
         drbd.install_handler()?;
         // An earlier process may have mounted the pool.
         if files.is_marked(Mark::Exporting) && !files.is_marked(Mark::Abandoning) {
-            owner.allow();
+            service.allow();
         }
-        let now = Instant::now();
+        let now = now();
         Ok(Self {
-            parts: Arc::new(Parts { owner, config, pair, files, drbd }),
-            address,
+            parts: Parts { server: server.clone(), service },
+            server,
             is_open: None,
             announced: (now, LATER_ANNOUNCEMENTS),
             resumed_at: now,
@@ -76,19 +68,20 @@ impl ThisMachine {
 
     /// Announces the floating address while this server serves, and keeps it away while it does not.
     pub(super) fn guard_address(&mut self, facts: &Facts) -> io::Result<()> {
-        let (since, pause) = (self.announced.0.elapsed(), self.announced.1);
+        let (announced_at, pause) = self.announced;
+        let since = now() - announced_at;
         if since < pause {
             return Ok(());
         }
-        self.announced = (Instant::now(), LATER_ANNOUNCEMENTS.min(2 * pause));
+        self.announced = (now(), LATER_ANNOUNCEMENTS.min(2 * pause));
         // A machine that has stood still needs this pause to notice a takeover.
         if facts.is_serving() && since < 2 * LATER_ANNOUNCEMENTS {
-            self.address.announce();
-        } else if self.is_open == Some(false) && self.address.is_here() {
+            self.server.network.announce_address();
+        } else if self.is_open == Some(false) && self.server.network.has_address() {
             tracing::warn!(
                 "another program has added the floating address; remove it from this machine's network settings"
             );
-            return self.address.give_up();
+            return self.server.network.give_up_address();
         }
         Ok(())
     }
@@ -99,8 +92,7 @@ impl ThisMachine {
             proof.has_expired() || !facts.is_primary || facts.link == Link::Copying || facts.is_mirroring()
         });
         if is_needed && self.proof.is_none() {
-            self.proof =
-                Proof::begin(&self.parts.pair, mirrored_bytes(self.parts.config.listen.port())?).ok();
+            self.proof = Proof::begin(&self.server, self.server.drbd.driver.mirrored_bytes()?).ok();
         }
         match self.proof.as_ref()?.progress() {
             Progress::UnreadableAt(offset) => Some(offset),
@@ -110,16 +102,16 @@ impl ThisMachine {
 
     /// After one failed flush, a standby's DRBD goes on without flushes, and reports no error. So its copy is replaced.
     pub(super) fn check_flushes(&self, facts: &Facts) -> io::Result<()> {
-        if facts.has_cache && facts.peer_is_primary && facts.is_mirroring() && !self.parts.drbd.flushes()? {
+        if facts.has_cache && facts.peer_is_primary && facts.is_mirroring() && !self.server.drbd.flushes()? {
             tracing::error!("the disk has failed a flush, so this copy is given up");
-            return self.parts.drbd.forget();
+            return self.server.drbd.forget();
         }
         Ok(())
     }
 
     /// DRBD learns of a cache only when it attaches or connects. Until then, the kernel drops each flush of the pool.
     pub(super) fn has_refused_cache(&self, facts: &Facts) -> bool {
-        facts.has_cache && cache::has_come_on(&self.parts.pair.disk, &self.parts.files)
+        facts.has_cache && self.server.disk.has_refused_cache()
     }
 
     pub(super) fn has_running_job(&self) -> bool {
@@ -143,13 +135,13 @@ impl ThisMachine {
     /// Fails if the job is not expected to end.
     fn check_job(&self) -> io::Result<()> {
         // The job may be waiting for it.
-        refuse_stuck(self.parts.config.listen.port())?;
+        self.server.drbd.refuse_stuck()?;
         let (what, limit, job) = match &self.job {
             Some((Action::Export, job)) => ("mounted", EXPORT_LIMIT, job),
             Some((_, job)) => ("unmounted", RELEASE_LIMIT, job),
             None => return Ok(()),
         };
-        if job.age().min(self.resumed_at.elapsed()) < limit {
+        if job.age().min(now() - self.resumed_at) < limit {
             return Ok(());
         }
         Err(io::Error::other(format!(
@@ -159,29 +151,32 @@ impl ThisMachine {
 
     /// Completions of suspended writes must not reach a node or a controller: the port is closed, and their connections end first.
     fn abandon(&mut self) -> io::Result<()> {
-        let (parts, since) = (self.parts.clone(), *self.holding_since.get_or_insert_with(Instant::now));
+        let server = self.server.clone();
+        let Server { drbd, files, mount, .. } = &*server;
+        let since = *self.holding_since.get_or_insert_with(now);
         self.proof = None;
         // A disconnection waits for the metadata's disk, with a lock that the machine's other pairs need.
-        if parts.drbd.facts()?.is_some_and(|facts| facts.is_suspended) {
-            parts.drbd.hold_io(since)?;
+        if drbd.facts()?.is_some_and(|facts| facts.is_suspended) {
+            drbd.hold_io(since)?;
         }
-        parts.drbd.disconnect()?;
-        if parts.drbd.facts()?.is_some_and(|facts| facts.is_primary) {
-            parts.owner.close();
-            mount::kill_users(&parts.files)?;
-            parts.files.set_mark(Mark::Abandoning, true)?;
-            parts.drbd.hold_io(since)?;
+        drbd.disconnect()?;
+        if drbd.facts()?.is_some_and(|facts| facts.is_primary) {
+            self.parts.service.close();
+            mount.kill_users()?;
+            files.set_mark(Mark::Abandoning, true)?;
+            drbd.hold_io(since)?;
             self.release_failed_pool()?;
-            parts.drbd.demote()?;
+            drbd.demote()?;
         }
         self.holding_since = None;
-        parts.drbd.down()?;
-        parts.files.set_mark(Mark::Abandoning, false)
+        drbd.down()?;
+        files.set_mark(Mark::Abandoning, false)
     }
 
     fn release_failed_pool(&mut self) -> io::Result<()> {
         if !matches!(self.job, Some((Action::Abandon, _))) {
-            let (withdrawal, parts) = (self.parts.fail_io()?, self.parts.clone());
+            let withdrawal = self.parts.fail_io()?;
+            let parts = self.parts.clone();
             let earlier = self.job.take().map(|(_, job)| job);
             let release = move || {
                 // Both may have failed with the I/O, and the next step repeats what matters.
@@ -195,61 +190,57 @@ impl ThisMachine {
     }
 
     fn set_open(&mut self, is_open: bool) -> io::Result<()> {
-        let port = self.parts.config.listen.port();
         self.is_open = None;
         if is_open {
-            self.parts.files.set_mark(Mark::Closed, false)?;
-            firewall::open_after_takeover(port)?;
-            self.address.take()?;
-            self.announced = (Instant::now(), FIRST_ANNOUNCEMENTS);
+            self.server.files.set_mark(Mark::Closed, false)?;
+            self.server.network.open_port()?;
+            self.server.network.take_address()?;
+            self.announced = (now(), FIRST_ANNOUNCEMENTS);
         } else {
             // Either one keeps nodes away if the other fails.
-            firewall::close(port).and(self.address.give_up())?;
+            self.server.network.close_port().and(self.server.network.give_up_address())?;
         }
         self.is_open = Some(is_open);
         Ok(())
     }
 
     fn writing(&mut self, facts: &Facts) -> Writing {
-        let Parts { owner, config, files, .. } = &*self.parts;
-        if files.is_marked(Mark::Exporting) && self.job.is_none() && is_shut_down(&config.directory) {
+        let Server { drbd, files, mount, .. } = &*self.server;
+        if files.is_marked(Mark::Exporting) && self.job.is_none() && mount.is_shut_down() {
             return Writing::ShutDown;
         }
         // A takeover would mount a pool that is half repaired.
         let waits = (facts.is_source() && !files.is_marked(Mark::Maintenance)).then(|| {
-            let requests = requests::oldest(config.listen.port());
+            let requests = drbd.oldest_requests();
             let oldest = |is_done_here| {
                 requests.iter().filter(|it| it.is_done_here == is_done_here).map(|it| it.age).max()
             };
-            let probe = owner.probing_since().map(|since| since.elapsed());
+            let probe = self.parts.service.probing_since().map(|since| now() - since);
             Waits {
                 own: oldest(false).max(probe).unwrap_or_default(),
                 for_standby: oldest(true).unwrap_or_default(),
             }
         });
-        self.clock.judge(Instant::now(), waits)
+        self.clock.judge(now(), waits)
     }
 
     /// DRBD completes a write without the local disk only after it has sent that write to a copy that is up to date.
     fn has_failed_alone(&self, facts: &Facts, sent_before: Option<u64>) -> io::Result<bool> {
         let is_unlinked = facts.is_primary && !facts.link.is_up();
-        let noted = fs::read_to_string(self.parts.files.transient(SENT_WHILE_ALONE))
-            .ok()
-            .and_then(|it| it.parse().ok());
+        let noted = self.server.files.read_number(Item::SentWhileAlone);
         if facts.disk != Disk::Failed {
-            let sent = sent_before.filter(|_| is_unlinked);
+            let sent = if is_unlinked { sent_before } else { None };
             return if sent == noted { Ok(false) } else { self.note_sent(sent).map(|()| false) };
         }
-        let has_sent_nothing = is_unlinked && noted.is_some() && noted == self.parts.drbd.sent()?;
+        let has_sent_nothing = is_unlinked && noted.is_some() && noted == self.server.drbd.sent()?;
         Ok(facts.is_suspended && (has_sent_nothing || facts.peer_disk == Disk::Incomplete))
     }
 
     fn note_sent(&self, sent: Option<u64>) -> io::Result<()> {
-        let path = self.parts.files.transient(SENT_WHILE_ALONE);
-        if_there(fs::remove_file(&path))?;
+        self.server.files.remove(Item::SentWhileAlone)?;
         if let Some(sent) = sent {
             // Without the file, a failure of the disk waits for an operator.
-            let _ = fs::write(&path, sent.to_string());
+            let _ = self.server.files.write(Item::SentWhileAlone, sent.to_string().as_bytes());
         }
         Ok(())
     }
@@ -257,78 +248,63 @@ impl ThisMachine {
     /// Returns false if the action goes on in the background.
     fn perform(&mut self, action: Action) -> io::Result<bool> {
         let parts = self.parts.clone();
+        let Server { drbd, files, disk, mount, .. } = &*parts.server;
         match action {
             Action::Attach => {
-                if parts.files.is_marked(Mark::Abandoning) {
+                if files.is_marked(Mark::Abandoning) {
                     self.abandon()?;
                 }
                 parts.attach()?;
             }
-            Action::Forget => parts.drbd.forget()?,
+            Action::Forget => drbd.forget()?,
             Action::Connect { gives_way } => {
                 self.note_sent(None)?;
-                parts.drbd.connect(gives_way)?;
+                drbd.connect(gives_way)?;
             }
-            Action::Disconnect => parts.drbd.disconnect().map(|()| self.resumed_at = Instant::now())?,
-            Action::Flush => {
-                let disk = &parts.pair.disk;
-                File::open(disk).and_then(|disk| disk.sync_data()).map_err(at(disk))?;
-            }
-            Action::Promote { is_alone, is_forced } => parts.drbd.promote(is_alone, is_forced)?,
-            Action::Distrust => parts.witness().vouch_for_none()?,
-            Action::Resume => parts.drbd.resume().map(|()| self.resumed_at = Instant::now())?,
+            Action::Disconnect => drbd.disconnect().map(|()| self.resumed_at = now())?,
+            Action::Flush => disk.flush()?,
+            Action::Promote { is_alone, is_forced } => drbd.promote(is_alone, is_forced)?,
+            Action::Distrust => mount.distrust_exports()?,
+            Action::Resume => drbd.resume().map(|()| self.resumed_at = now())?,
             Action::Export => return self.run_job(action, Parts::export),
             Action::Open => self.set_open(true)?,
             Action::Close => self.set_open(false)?,
             Action::Unexport | Action::Retire if !self.run_job(action, Parts::unexport)? => return Ok(false),
-            Action::Unexport => {
-                parts.files.set_mark(Mark::Unmounted, parts.files.is_marked(Mark::Maintenance))?
-            }
-            Action::Retire => parts.drbd.demote()?,
+            Action::Unexport => files.set_mark(Mark::Unmounted, files.is_marked(Mark::Maintenance))?,
+            Action::Retire => drbd.demote()?,
             Action::Abandon => self.abandon().and_then(|()| parts.end_bypass())?,
-            Action::Bypass => parts.files.set_mark(Mark::Bypassing, true).and_then(|()| self.abandon())?,
+            Action::Bypass => files.set_mark(Mark::Bypassing, true).and_then(|()| self.abandon())?,
         }
         Ok(true)
     }
 }
 
-/// For `deploy/server/drbd-handler`. The mark comes last, so that a member which opens the port at the same time does so again.
-fn write_closing_script(files: &PairFiles, port: u16, address: &FloatingAddress) -> io::Result<()> {
-    let (rules, remove, mark) =
-        (firewall::closing_rules(port), address.removing_command(), files.transient(Mark::Closed.name()));
-    // The kernel gives its handler a shorter path than this process has.
-    let path = std::env::var("PATH").unwrap_or_default().replace('\'', "");
-    // It also calls the handler after a failed attempt to connect, while a primary that is alone goes on.
-    let only_if_suspended = format!("grep -q '^ *{port}: .* s.....$' /proc/drbd || exit");
-    let script =
-        format!("PATH=$PATH:'{path}'\n{only_if_suspended}\nnft '{rules}'\n{remove}\n: >{}\n", mark.display());
-    durable::replace(&files.transient("close"), script.as_bytes())
-}
-
 impl Machine for ThisMachine {
     fn facts(&mut self) -> io::Result<Facts> {
-        let parts = self.parts.clone();
-        let Parts { files, drbd, .. } = &*parts;
+        let server = self.server.clone();
+        let Server { drbd, files, disk, .. } = &*server;
         // DRBD's handler or a network manager may have removed the address.
-        let is_open = self
-            .is_open
-            .filter(|is_open| !is_open || self.address.is_here() && !files.is_marked(Mark::Closed));
+        let is_open = self.is_open.filter(|is_open| {
+            !is_open || self.server.network.has_address() && !files.is_marked(Mark::Closed)
+        });
         let is_read = self.proof.as_ref().is_some_and(|proof| matches!(proof.progress(), Progress::Done(_)));
-        let (reading, sent) = (if is_read { Reading::Readable } else { Reading::Unproven }, drbd.sent()?);
-        let Some(facts) = drbd.facts()?.filter(|_| !files.is_marked(Mark::Abandoning)) else {
-            return Ok(Facts { is_open, reading, ..Facts::default() });
+        let reading = if is_read { Reading::Readable } else { Reading::Unproven };
+        let sent = drbd.sent()?;
+        let facts = match drbd.facts()? {
+            Some(facts) if !files.is_marked(Mark::Abandoning) => facts,
+            Some(_) | None => return Ok(Facts { is_open, reading, ..Facts::default() }),
         };
-        let path = files.transient(INCARNATION);
-        let number = fs::read_to_string(&path).and_then(|text| text.parse().map_err(io::Error::other));
+        let number = String::from_utf8_lossy(&files.read(Item::Incarnation)?).parse();
+        let damaged = |error| at(&files.path(Item::Incarnation))(io::Error::other(error));
         Ok(Facts {
-            incarnation: Some(Incarnation(number.map_err(at(&path))?)),
+            incarnation: Some(Incarnation(number.map_err(damaged)?)),
             is_exporting: self.job.is_none() && files.is_marked(Mark::Exporting),
             is_open,
-            has_cache: parts.has_cache(),
+            has_cache: disk.has_cache(),
             has_stuck_request: drbd.has_stuck_request(self.resumed_at)?,
             writing: self.writing(&facts),
             reading,
-            maintenance: maintenance::state(files),
+            maintenance: server.maintenance(),
             is_busy: self.has_running_job() && self.check_job().is_ok(),
             has_failed_alone: self.has_failed_alone(&facts, sent)?,
             is_bypassing: files.is_marked(Mark::Bypassing),
@@ -338,7 +314,7 @@ impl Machine for ThisMachine {
 
     fn act(&mut self, action: Action) -> io::Result<()> {
         let earlier = self.job.as_ref().filter(|(of, _)| *of == action).map(|(_, job)| job.age());
-        let begun = Instant::now();
+        let begun = now();
         let result = self.perform(action);
         match (action, &result) {
             (Action::Export | Action::Open, Err(_)) => self.clock.failed_to_serve(begun),
@@ -351,7 +327,7 @@ impl Machine for ThisMachine {
         if result? && action != Action::Flush {
             tracing::info!(
                 ?action,
-                took_ms = (earlier.unwrap_or_default() + begun.elapsed()).as_millis(),
+                took_ms = (earlier.unwrap_or_default() + (now() - begun)).as_millis(),
                 "done"
             );
         }
@@ -359,10 +335,10 @@ impl Machine for ThisMachine {
     }
 
     fn store(&mut self, note: &Note) -> io::Result<()> {
-        if note.pair.is_some_and(|pair| pair.primary != self.parts.pair.side) {
-            maintenance::clear(&self.parts.files)?;
+        if note.pair.is_some_and(|pair| pair.primary != self.server.pair.side) {
+            self.server.clear_maintenance()?;
         }
-        self.parts.files.store_note(note)?;
+        self.server.files.store_note(note)?;
         tracing::info!(?note, "stored");
         Ok(())
     }

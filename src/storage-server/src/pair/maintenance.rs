@@ -1,77 +1,84 @@
 //! The state in which an operator works on the primary's device: unmounted, and still mirrored.
 
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use appliance::Remedy;
 use appliance::pair::Maintenance;
-use rustix::fs::OFlags;
-use rustix::io::Errno;
+use tasks::{block_for, now};
 
-use super::drbd::Drbd;
-use super::files::{Mark, PairFiles};
+use super::files::Mark;
 use super::not_primary;
+use super::server::Server;
 use crate::config::ServerConfig;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 
-/// Returns the device, once the pool is unmounted.
+/// See [`Server::begin_maintenance`].
 pub fn begin(config: &ServerConfig) -> io::Result<String> {
-    let (drbd, files) = (Drbd::of(config)?, PairFiles::of(config));
-    drbd.facts()?.filter(|facts| facts.is_primary).ok_or_else(not_primary)?;
-    if state(&files) == Maintenance::Off {
-        files.set_mark(Mark::Unmounted, false)?;
-        files.set_mark(Mark::Maintenance, true)?;
-    }
-    if wait_until(|| state(&files) != Maintenance::Asked) && state(&files) == Maintenance::Reached {
-        return Ok(drbd.device());
-    }
-    clear(&files)?;
-    let log = config.command(Remedy::ServiceLog);
-    Err(io::Error::other(format!("the pool was not unmounted, so the maintenance has not begun; see {log}")))
+    Server::of(config)?.begin_maintenance()
 }
 
-/// Returns once the pool is exported again.
+/// See [`Server::end_maintenance`].
 pub fn end(config: &ServerConfig) -> io::Result<()> {
-    let (drbd, files) = (Drbd::of(config)?, PairFiles::of(config));
-    let device = drbd.device();
-    let open = || File::options().read(true).custom_flags(OFlags::EXCL.bits().cast_signed()).open(&device);
-    if state(&files) == Maintenance::Reached
-        && open().is_err_and(|error| Errno::from_io_error(&error) == Some(Errno::BUSY))
-    {
-        return Err(io::Error::other(format!(
-            "{device} is in use, so the maintenance goes on; end the repair, or unmount it"
-        )));
-    }
-    clear(&files)?;
-    drbd.facts()?.filter(|facts| facts.is_primary).ok_or_else(not_primary)?;
-    if wait_until(|| files.is_marked(Mark::Exporting)) {
-        return Ok(());
-    }
-    let log = config.command(Remedy::ServiceLog);
-    Err(io::Error::other(format!("the maintenance has ended, but the pool is not served yet; see {log}")))
+    Server::of(config)?.end_maintenance()
 }
 
-pub(super) fn state(files: &PairFiles) -> Maintenance {
-    match [Mark::Maintenance, Mark::Unmounted].map(|mark| files.is_marked(mark)) {
-        [false, _] => Maintenance::Off,
-        [true, false] => Maintenance::Asked,
-        [true, true] => Maintenance::Reached,
+impl Server {
+    /// Returns the device, once the pool is unmounted.
+    pub fn begin_maintenance(&self) -> io::Result<String> {
+        self.drbd.facts()?.filter(|facts| facts.is_primary).ok_or_else(not_primary)?;
+        if self.maintenance() == Maintenance::Off {
+            self.files.set_mark(Mark::Unmounted, false)?;
+            self.files.set_mark(Mark::Maintenance, true)?;
+        }
+        if wait_until(|| self.maintenance() != Maintenance::Asked)
+            && self.maintenance() == Maintenance::Reached
+        {
+            return Ok(self.drbd.device());
+        }
+        self.clear_maintenance()?;
+        let log = self.config.command(Remedy::ServiceLog);
+        Err(io::Error::other(format!(
+            "the pool was not unmounted, so the maintenance has not begun; see {log}"
+        )))
     }
-}
 
-pub(super) fn clear(files: &PairFiles) -> io::Result<()> {
-    files.set_mark(Mark::Maintenance, false)
+    /// Returns once the pool is exported again.
+    pub fn end_maintenance(&self) -> io::Result<()> {
+        if self.maintenance() == Maintenance::Reached && self.drbd.driver.is_device_in_use() {
+            let device = self.drbd.device();
+            return Err(io::Error::other(format!(
+                "{device} is in use, so the maintenance goes on; end the repair, or unmount it"
+            )));
+        }
+        self.clear_maintenance()?;
+        self.drbd.facts()?.filter(|facts| facts.is_primary).ok_or_else(not_primary)?;
+        if wait_until(|| self.files.is_marked(Mark::Exporting)) {
+            return Ok(());
+        }
+        let log = self.config.command(Remedy::ServiceLog);
+        Err(io::Error::other(format!("the maintenance has ended, but the pool is not served yet; see {log}")))
+    }
+
+    pub(super) fn maintenance(&self) -> Maintenance {
+        match [Mark::Maintenance, Mark::Unmounted].map(|mark| self.files.is_marked(mark)) {
+            [false, _] => Maintenance::Off,
+            [true, false] => Maintenance::Asked,
+            [true, true] => Maintenance::Reached,
+        }
+    }
+
+    pub(super) fn clear_maintenance(&self) -> io::Result<()> {
+        self.files.set_mark(Mark::Maintenance, false)
+    }
 }
 
 fn wait_until(holds: impl Fn() -> bool) -> bool {
-    let deadline = Instant::now() + TIMEOUT;
-    while !holds() && Instant::now() < deadline {
-        sleep(POLL);
+    let deadline = now() + TIMEOUT;
+    while !holds() && now() < deadline {
+        block_for(POLL);
     }
     holds()
 }

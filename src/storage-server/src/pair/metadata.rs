@@ -54,7 +54,7 @@ pub fn check_directory_for_metadata(config: &ServerConfig) -> io::Result<()> {
 pub(super) struct Metadata<'a> {
     pub(super) disk: &'a Path,
     pub(super) files: &'a PairFiles,
-    pub(super) minor: &'a str,
+    pub(super) minor: u16,
 }
 
 impl Metadata<'_> {
@@ -156,7 +156,8 @@ impl Metadata<'_> {
     }
 
     fn call(&self, device: &str, kind: &str, command: &[&str]) -> io::Result<()> {
-        tool_within(TIMEOUT, "drbdmeta", &[&["--force", self.minor, "v08", device, kind], command].concat())
+        let minor = self.minor.to_string();
+        tool_within(TIMEOUT, "drbdmeta", &[&["--force", &minor, "v08", device, kind], command].concat())
             .map(drop)
     }
 }

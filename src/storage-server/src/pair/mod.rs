@@ -2,13 +2,13 @@
 //!
 //! The pool's service ([`run`]) also owns DRBD, the mount and the floating address, for which it has all of root's rights.
 //!
+//! - `server`, `linux`: what a server asks of its machine, as traits; this machine. The simulator runs what is above those traits
 //! - `config`, `files`: the table `[pair]`; what is kept outside the pool
-//! - `drbd`, `metadata`, `disk`, `address`, `mount`: the engine, its metadata and its disk; the floating address; the file system
-//! - `cache`, `requests`: the two things that DRBD gets wrong: a disk's volatile cache, and a flush during a suspension
-//! - `machine`, `parts`: the member's facts and actions, made of those; the actions that use the file system
-//! - `writing`, `reading`, `readiness`: whether the primary completes writes, and can read its disk; whether the standby could serve
+//! - `drbd`, `requests`: the engine's commands and its status; its oldest requests, and a flush that is stuck
+//! - `machine`, `parts`: the member's facts and actions; the actions that use the file system
+//! - `writing`, `reading`: whether the primary completes writes, and can read its disk
 //! - `watch`, `background`: the checks that run beside the member, and their threads
-//! - `service`: the process and its protocol
+//! - `worker`, `service`: the member's thread; the process and its protocol
 //! - `verify`, `maintenance`, `growth`, `check`: the operator's commands
 
 mod address;
@@ -20,6 +20,7 @@ mod disk;
 mod drbd;
 mod files;
 pub(crate) mod growth;
+mod linux;
 mod machine;
 pub mod maintenance;
 mod metadata;
@@ -28,9 +29,11 @@ mod parts;
 mod readiness;
 mod reading;
 mod requests;
+mod server;
 mod service;
 mod verify;
 mod watch;
+mod worker;
 mod writing;
 
 use crate::error::PoolError;
@@ -40,13 +43,16 @@ pub use cache::{CACHE_REMEDY, volatile_cache};
 pub use check::{await_start, can_authenticate};
 pub use config::{PairConfig, is_of_one_host};
 pub use disk::{file_system_bytes, file_system_on};
-pub use drbd::{DISK_OPTIONS, LINK_OPTIONS, check_kernel, mirrored_bytes};
-pub use files::{METADATA_ON_DISK, NOTE, PairFiles, REFUSES_CACHE};
+pub use drbd::{DISK_OPTIONS, LINK_OPTIONS};
+pub use files::{Item, METADATA_ON_DISK, Mark, NOTE, PairFiles, REFUSES_CACHE};
+pub(crate) use linux::refuse_stuck;
+pub use linux::{check_kernel, mirrored_bytes};
 pub use metadata::{bytes_before_metadata, check_directory_for_metadata};
 pub use reading::check_readable;
-pub(crate) use requests::refuse_stuck;
+pub use server::{Blocks, DrbdDriver, Files, LocalDisk, Mount, Network, PoolService, Server};
 pub use service::{relay, run};
-pub use verify::{Repaired, list_differences, repair, verify};
+pub use verify::{BlockOwner, Repaired, list_differences, repair, repair_on, verify};
+pub use worker::{Message, Messages, Worker};
 
 pub(crate) fn not_primary() -> PoolError {
     PoolError::Failed(

@@ -4,14 +4,15 @@ use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::path::Path;
 use std::sync::Arc;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tasks::{block_for, now};
+use tokio::time::Instant;
 
 use super::background::Job;
-use super::config::PairConfig;
 use super::disk::{self, BLOCK_BYTES};
+use super::server::Server;
 use crate::durable::at;
 
 const CHUNK_BYTES: usize = 1 << 20;
@@ -32,19 +33,20 @@ pub(super) enum Progress {
 pub(super) struct Proof(Arc<Mutex<Progress>>);
 
 impl Proof {
-    pub(super) fn begin(pair: &PairConfig, size_bytes: u64) -> io::Result<Self> {
-        let (progress, disk) = (Arc::new(Mutex::new(Progress::Reading)), pair.disk.clone());
-        let (shared, chunk_time) =
-            (Arc::downgrade(&progress), Duration::from_secs(1) / pair.resync_mib_per_second);
+    pub(super) fn begin(server: &Server, size_bytes: u64) -> io::Result<Self> {
+        let progress = Arc::new(Mutex::new(Progress::Reading));
+        let shared = Arc::downgrade(&progress);
+        let disk = server.disk.clone();
+        let chunk_time = Duration::from_secs(1) / server.pair.resync_mib_per_second;
         let read = move |offset, bytes| {
-            let begun = Instant::now();
-            let is_read = disk::read(&disk, offset, bytes).is_ok();
-            sleep(chunk_time.saturating_sub(begun.elapsed()));
+            let begun = now();
+            let is_read = disk.read(offset, bytes).is_ok();
+            block_for(chunk_time.saturating_sub(now() - begun));
             is_read
         };
         tracing::info!(size_bytes, "reading the whole disk before it is copied");
         let report = move |now: Progress| shared.upgrade().map(|progress| *progress.lock() = now).ok_or(());
-        Job::start(move || Ok(read_all(size_bytes, report, read, sleep)))?;
+        Job::start(move || Ok(read_all(size_bytes, report, read, block_for)))?;
         Ok(Self(progress))
     }
 
@@ -53,7 +55,7 @@ impl Proof {
     }
 
     pub(super) fn has_expired(&self) -> bool {
-        matches!(self.progress(), Progress::Done(time) if time.elapsed() > VALID_FOR)
+        matches!(self.progress(), Progress::Done(time) if now() - time > VALID_FOR)
     }
 }
 
@@ -66,7 +68,7 @@ pub fn check_readable(path: &Path) -> io::Result<()> {
         }
         Progress::Reading | Progress::Done(_) => Ok(()),
     };
-    read_all(size_bytes, report, |offset, bytes| disk::read(path, offset, bytes).is_ok(), sleep)
+    read_all(size_bytes, report, |offset, bytes| disk::read(path, offset, bytes).is_ok(), block_for)
 }
 
 /// Ends early if `report` fails.
@@ -91,7 +93,7 @@ fn read_all<E>(
             }
         }
     }
-    report(Progress::Done(Instant::now()))
+    report(Progress::Done(now()))
 }
 
 #[cfg(test)]

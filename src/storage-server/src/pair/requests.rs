@@ -4,30 +4,21 @@
 //! never in that log. Whatever then waits for all requests also blocks new ones: a connection, a verification, an export's end.
 //! /proc/drbd only counts the open requests, which a busy pool always has. debugfs shows the oldest one.
 
-use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use appliance::pair::STUCK_REQUEST;
 
 /// The kernel counts a request's age in ticks of up to 10 ms.
 const AGE_MARGIN: Duration = Duration::from_millis(20);
 
-pub(super) fn listing(minor: u16) -> PathBuf {
-    Path::new("/sys/kernel/debug/drbd/minors").join(minor.to_string()).join("oldest_requests")
-}
-
-/// Whether a request is stuck. `None` if that does not show, or not yet: an older write from before `since` hides the others.
-pub(super) fn is_stuck(minor: u16, since: Instant) -> Option<bool> {
-    let elapsed = since.elapsed();
-    judge(&fs::read_to_string(listing(minor)).ok()?, elapsed)
-}
-
-/// Fails if the pool with this port is that of a pair, and has a stuck request. The end of that request's export would hold the
-/// target's lock for ever, and no node could connect to any pool of the machine.
-pub(crate) fn refuse_stuck(port: u16) -> io::Result<()> {
-    if is_stuck(port, Instant::now()) == Some(true) { Err(io::Error::other(STUCK_REQUEST)) } else { Ok(()) }
+/// Fails if a request is stuck. The end of that request's export would hold the target's lock for ever, and no node could connect
+/// to any pool of the machine.
+pub(super) fn refuse_stuck(listing: Option<String>) -> io::Result<()> {
+    if listing.and_then(|listing| judge(&listing, Duration::ZERO)) == Some(true) {
+        return Err(io::Error::other(STUCK_REQUEST));
+    }
+    Ok(())
 }
 
 /// A request that the file system waits for.
@@ -55,12 +46,8 @@ impl Request {
     }
 }
 
-/// The oldest writes, and then the oldest reads; none without debugfs.
-pub(super) fn oldest(minor: u16) -> Vec<Request> {
-    fs::read_to_string(listing(minor)).ok().and_then(|listing| parse(&listing)).unwrap_or_default()
-}
-
-fn parse(listing: &str) -> Option<Vec<Request>> {
+/// The oldest writes, and then the oldest reads.
+pub(super) fn parse(listing: &str) -> Option<Vec<Request>> {
     listing
         .strip_prefix("v: 0\n\nepoch\tsector\tsize\trw\tstart\t")?
         .lines()
@@ -69,7 +56,8 @@ fn parse(listing: &str) -> Option<Vec<Request>> {
         .collect()
 }
 
-fn judge(listing: &str, elapsed: Duration) -> Option<bool> {
+/// Whether a request is stuck. `None` if that does not show, or not yet: a write that is older than `elapsed` hides the others.
+pub(super) fn judge(listing: &str, elapsed: Duration) -> Option<bool> {
     match parse(listing)?.first().filter(|oldest| oldest.is_write) {
         None => Some(false),
         Some(oldest) if oldest.is_stuck => Some(true),

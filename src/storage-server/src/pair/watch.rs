@@ -6,12 +6,10 @@ use std::time::Duration;
 
 use appliance::pair::{Checks, Disk, Report};
 
-use super::address::FloatingAddress;
 use super::background::Repeated;
 use super::files::Mark;
-use super::parts::Parts;
-use super::{disk, readiness, verify};
-use crate::admission;
+use super::server::Server;
+use super::verify;
 
 const ADDRESS_PAUSE: Duration = Duration::from_secs(2);
 /// So many requests in a row have to go unanswered.
@@ -23,7 +21,7 @@ const VERIFICATION_PAUSE: Duration = Duration::from_secs(60);
 const LINK_PAUSE: Duration = Duration::from_secs(60);
 
 pub(super) struct Watch {
-    parts: Arc<Parts>,
+    server: Arc<Server>,
     asking: Repeated<bool>,
     misses: u32,
     examining: Repeated<Option<String>>,
@@ -39,9 +37,9 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    pub(super) fn new(parts: Arc<Parts>) -> Self {
+    pub(super) fn new(server: Arc<Server>) -> Self {
         Self {
-            parts,
+            server,
             asking: Repeated::with_pause(ADDRESS_PAUSE),
             misses: 0,
             examining: Repeated::with_pause(CHORES_PAUSE),
@@ -71,23 +69,24 @@ impl Watch {
                 .differences
                 .clone()
                 .or_else(|| self.verification_failure.clone()),
-            has_unsaved_differences: self.parts.files.is_marked(Mark::UnsavedDifferences),
+            has_unsaved_differences: self.server.files.is_marked(Mark::UnsavedDifferences),
             standby_has_bad_sectors: self.verified.standby_has_bad_sectors,
             letter: Vec::new(),
         }
     }
 
     fn close_link(&mut self) {
-        let parts = self.parts.clone();
-        let close = move || admission::admit_only_peer(parts.config.listen.port(), &parts.pair);
+        let server = self.server.clone();
+        let close = move || server.network.admit_only_peer();
         if let Some(Err(error)) = self.closing_link.poll(true, close) {
             tracing::warn!(%error, "cannot close the link to other hosts");
         }
     }
 
     fn misses_primary(&mut self, report: &Report) -> bool {
-        let (address, has_primary) = (FloatingAddress::of(&self.parts.pair), report.facts.peer_is_primary);
-        self.misses = match self.asking.poll(has_primary, move || address.is_answered()) {
+        let network = self.server.network.clone();
+        let has_primary = report.facts.peer_is_primary;
+        self.misses = match self.asking.poll(has_primary, move || network.is_address_answered()) {
             Some(Ok(false)) if has_primary => self.misses.saturating_add(1),
             None if has_primary => self.misses,
             Some(_) | None => 0,
@@ -96,9 +95,9 @@ impl Watch {
     }
 
     fn obstacle(&mut self, report: &Report) -> Option<String> {
-        let (parts, is_standby) =
-            (self.parts.clone(), !report.facts.is_primary && report.facts.incarnation.is_some());
-        match self.examining.poll(is_standby, move || Ok(readiness::obstacle(&parts.config, &parts.pair))) {
+        let mount = self.server.mount.clone();
+        let is_standby = !report.facts.is_primary && report.facts.incarnation.is_some();
+        match self.examining.poll(is_standby, move || Ok(mount.obstacle())) {
             _ if !is_standby => self.obstacle = None,
             Some(Ok(found)) if found != self.obstacle => {
                 found.iter().for_each(|obstacle| tracing::error!(obstacle, "this server could not serve"));
@@ -111,15 +110,15 @@ impl Watch {
 
     /// Begins or resumes a verification that is due.
     fn verify(&mut self, Report { facts, note, .. }: &Report) {
-        let parts = self.parts.clone();
-        if let Some(Ok(known)) = self.remembering.poll(true, move || verify::known(&parts.config)) {
+        let server = self.server.clone();
+        if let Some(Ok(known)) = self.remembering.poll(true, move || verify::known(&server)) {
             self.verified = known;
         }
         let is_whole = facts.is_serving()
             && facts.is_mirroring()
             && note.pair.is_some_and(|pair| pair.standby.is_some());
-        let parts = self.parts.clone();
-        let verify = move || verify::resume_if_due(&parts.config);
+        let server = self.server.clone();
+        let verify = move || verify::resume_if_due(&server);
         if let Some(Err(error)) = self.verifying.poll(self.verified.is_due && is_whole, verify) {
             tracing::warn!(%error, "cannot verify the copies; retrying");
             let is_interrupted = error.kind() == ErrorKind::Interrupted;
@@ -132,12 +131,9 @@ impl Watch {
     }
 
     fn fit_metadata(&mut self, report: &Report) {
-        let (parts, has_disk) = (
-            self.parts.clone(),
-            matches!(report.facts.disk, Disk::Incomplete | Disk::Consistent | Disk::UpToDate),
-        );
-        // An encrypted disk that has grown offers discards again.
-        let fit = move || disk::refuse_discards_on_luks(&parts.pair.disk).and(parts.drbd.metadata().fit());
+        let driver = self.server.drbd.driver.clone();
+        let has_disk = matches!(report.facts.disk, Disk::Incomplete | Disk::Consistent | Disk::UpToDate);
+        let fit = move || driver.fit_to_disk();
         let Some(result) = self.fitting.poll(has_disk, fit) else { return };
         if let (false, Err(error)) = (std::mem::replace(&mut self.has_failed_to_fit, result.is_err()), result)
         {

@@ -1,8 +1,9 @@
 //! Whether the primary completes its writes. The pool's own write every few seconds shows that also while no node writes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use appliance::pair::Writing;
+use tokio::time::Instant;
 
 /// A request that has waited this long for the standby may be what all others wait for.
 const STANDBY_IS_SLOW: Duration = Duration::from_secs(1);

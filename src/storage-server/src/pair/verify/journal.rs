@@ -6,20 +6,19 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::PathBuf;
 use std::time::SystemTime;
-use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use state_machine::Side;
 
 use super::MAX_DIFFERENCES;
 use super::compare::Difference;
-use super::owners::Owner;
-use crate::config::ServerConfig;
-use crate::durable::{self, at, if_there};
+use crate::durable::if_there;
+use crate::pair::{Files, Item};
 
-const JOURNAL: &str = "journal.json";
+const JOURNAL: Item<'_> = Item::InPool("journal.json");
 /// In the order of [`Difference::sums`].
 pub(super) const SIDES: [&str; 2] = ["first", "second"];
 
@@ -33,7 +32,15 @@ pub(super) struct Journal {
     /// Those that are not repaired.
     pub(super) differences: Vec<Difference>,
     /// By a block's first byte, as of the end of the last verification.
-    pub(super) owners: BTreeMap<u64, Vec<Owner>>,
+    pub(super) owners: BTreeMap<u64, Vec<BlockOwner>>,
+}
+
+/// A file that has a block of the disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockOwner {
+    /// Inside the pool. The name of a volume's file has its ID.
+    pub(in crate::pair) file: String,
+    pub(in crate::pair) byte: u64,
 }
 
 impl Journal {
@@ -52,70 +59,64 @@ impl Journal {
     }
 }
 
-pub(super) struct Directory(PathBuf);
+pub(super) struct Directory<'a>(pub(super) &'a dyn Files);
 
-impl Directory {
-    pub(super) fn of(config: &ServerConfig) -> Self {
-        Self(config.directory.join(".rds-csi/verification"))
-    }
+/// The name of one side's version; `None` if that side cannot read the block.
+fn name_of(block: &Difference, side: usize) -> Option<String> {
+    Some(format!("{}.{:08x}.{}", block.bytes.start, block.sums[side]?, SIDES[side]))
+}
 
+impl Directory<'_> {
     /// After damage to the journal, a new verification finds all again.
     pub(super) fn read(&self) -> io::Result<Journal> {
-        let path = self.0.join(JOURNAL);
-        let Some(bytes) = if_there(fs::read(&path)).map_err(at(&path))? else {
-            return Ok(Journal::default());
-        };
+        let Some(bytes) = if_there(self.0.read(JOURNAL))? else { return Ok(Journal::default()) };
         Ok(serde_json::from_slice(&bytes).unwrap_or(Journal { position: Some(0), ..Journal::default() }))
     }
 
     pub(super) fn write(&self, journal: &Journal) -> io::Result<()> {
-        self.create()?;
-        durable::replace(&self.0.join(JOURNAL), &serde_json::to_vec(journal)?)
+        self.0.write(JOURNAL, &serde_json::to_vec(journal)?)
     }
 
     /// `None` if that side cannot read the block.
     pub(super) fn file_of(&self, block: &Difference, side: usize) -> Option<PathBuf> {
-        Some(self.0.join(format!("{}.{:08x}.{}", block.bytes.start, block.sums[side]?, SIDES[side])))
+        Some(self.0.path(Item::InPool(&name_of(block, side)?)))
     }
 
     pub(super) fn save(&self, block: &Difference, contents: &[Vec<u8>; 2]) -> io::Result<()> {
-        self.create()?;
         for (side, content) in contents.iter().enumerate() {
-            if let Some(path) = self.file_of(block, side) {
-                durable::replace(&path, content)?;
+            if let Some(name) = name_of(block, side) {
+                self.0.write(Item::InPool(&name), content)?;
             }
         }
         Ok(())
     }
 
     pub(super) fn load(&self, block: &Difference, side: usize) -> io::Result<Option<Vec<u8>>> {
-        let Some(path) = self.file_of(block, side) else { return Ok(None) };
-        match fs::read(&path) {
+        let Some(name) = name_of(block, side) else { return Ok(None) };
+        let version = Item::InPool(&name);
+        match self.0.read(version) {
             Ok(content) if Some(crc32fast::hash(&content)) == block.sums[side] => Ok(Some(content)),
             Ok(_) | Err(_) => {
+                let path = self.0.path(version);
                 Err(io::Error::other(format!("{} is missing or damaged; verify again", path.display())))
             }
-        }
-    }
-
-    /// Without its parent, so that nothing is written to the bare mount point.
-    fn create(&self) -> io::Result<()> {
-        match fs::create_dir(&self.0) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-            result => result.map_err(at(&self.0)),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
+    use crate::config::ServerConfig;
+    use crate::pair::PairFiles;
 
     #[test]
     fn nothing_damaged_is_used_and_nothing_is_written_without_the_pool() {
         let root = tempfile::tempdir().unwrap();
-        let directory =
-            Directory::of(&ServerConfig { directory: root.path().into(), ..ServerConfig::default() });
+        let files = PairFiles::of(&ServerConfig { directory: root.path().into(), ..ServerConfig::default() });
+        let directory = Directory(&files);
         directory.write(&Journal::default()).unwrap_err();
 
         fs::create_dir(root.path().join(".rds-csi")).unwrap();
@@ -125,7 +126,7 @@ mod tests {
         fs::write(directory.file_of(&block, 0).unwrap(), "evil").unwrap();
         directory.load(&block, 0).unwrap_err();
 
-        fs::write(directory.0.join(JOURNAL), "{").unwrap();
+        fs::write(files.path(JOURNAL), "{").unwrap();
         assert_eq!(directory.read().unwrap().position, Some(0));
     }
 }

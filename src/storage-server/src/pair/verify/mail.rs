@@ -3,26 +3,20 @@
 //!
 //! The asker may be an operator's command. It reaches the pair's service through two transient files.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::ops::Range;
-use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tempfile::NamedTempFile;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::compare::{BLOCK, CHUNK, MAX_SUMS, Sum, units};
 use super::reader::Reader;
 use crate::pair::background::Job;
-use crate::pair::files::Mark;
-use crate::pair::{PairConfig, PairFiles};
+use crate::pair::{Files, Item, Mark, Server};
+use crate::platform::Hold;
 
-/// This server's question, which counts while its asker has the file locked.
-const QUESTION: &str = "question";
-/// The other server's last letter.
-const INBOX: &str = "inbox";
 /// The most blocks whose data one answer has.
 pub(super) const MAX_DATA_BLOCKS: usize = 32;
 
@@ -53,13 +47,12 @@ pub(super) struct Answer {
 
 impl Question {
     /// Until the result is dropped.
-    pub(super) fn send(&self, files: &PairFiles) -> io::Result<File> {
-        let file = replace(&files.transient(QUESTION), &serde_json::to_vec(self)?)?;
-        file.lock().map(|()| file)
+    pub(super) fn send(&self, files: &dyn Files) -> io::Result<Hold> {
+        files.post_question(&serde_json::to_vec(self)?)
     }
 
-    pub(super) fn answer(&self, files: &PairFiles) -> Option<Answer> {
-        let letter: Letter = serde_json::from_slice(&fs::read(files.transient(INBOX)).ok()?).ok()?;
+    pub(super) fn answer(&self, files: &dyn Files) -> Option<Answer> {
+        let letter: Letter = serde_json::from_slice(&files.read(Item::Inbox).ok()?).ok()?;
         letter.answer.filter(|answer| answer.id == self.id)
     }
 
@@ -74,14 +67,13 @@ impl Question {
 }
 
 /// The time since the other server's last letter.
-pub(super) fn silence(files: &PairFiles) -> Duration {
-    super::age_of_file(&files.transient(INBOX)).unwrap_or(Duration::MAX)
+pub(super) fn silence(files: &dyn Files) -> Duration {
+    files.modified_at(Item::Inbox).map_or(Duration::MAX, super::age_of)
 }
 
 /// The service's part. It never waits for a disk.
 pub(in crate::pair) struct Mailbox {
-    pair: PairConfig,
-    files: PairFiles,
+    server: Arc<Server>,
     /// The other server's present question. Dropping the guard ends the reading.
     asked: Option<(u64, DropGuard)>,
     reading: Option<Job<Answer>>,
@@ -89,8 +81,8 @@ pub(in crate::pair) struct Mailbox {
 }
 
 impl Mailbox {
-    pub(in crate::pair) fn new(pair: PairConfig, files: PairFiles) -> Self {
-        Self { pair, files, asked: None, reading: None, answer: None }
+    pub(in crate::pair) fn new(server: Arc<Server>) -> Self {
+        Self { server, asked: None, reading: None, answer: None }
     }
 
     /// `bytes` is empty if the leader has no letter of the other server.
@@ -98,9 +90,9 @@ impl Mailbox {
         let Ok(Letter { question, has_unsaved_differences, .. }) = serde_json::from_slice(bytes) else {
             return Ok(());
         };
-        replace(&self.files.transient(INBOX), bytes)?;
+        self.server.files.write(Item::Inbox, bytes)?;
         if let Some(holds) = has_unsaved_differences {
-            self.files.set_mark(Mark::UnsavedDifferences, holds)?;
+            self.server.files.set_mark(Mark::UnsavedDifferences, holds)?;
         }
         if question.as_ref().map(|it| it.id) == self.asked.as_ref().map(|(id, _)| *id) {
             return Ok(());
@@ -112,14 +104,14 @@ impl Mailbox {
         if let (Some(question), None) = (question, &self.reading) {
             let withdrawn = CancellationToken::new();
             let asked = (question.id, withdrawn.clone().drop_guard());
-            let mut reader = Reader::new(&self.pair);
+            let server = self.server.clone();
             self.reading = Some(Job::start(move || {
                 if !question.is_within_limits() {
                     return Err(io::Error::other("the question is too large"));
                 }
                 let go_on =
                     || if withdrawn.is_cancelled() { Err(io::ErrorKind::Interrupted.into()) } else { Ok(()) };
-                reader.answer(&question, go_on)
+                Reader::new(&server.pair).answer(&*server.disk, &question, go_on)
             })?);
             self.asked = Some(asked);
         }
@@ -135,25 +127,14 @@ impl Mailbox {
                 |error: io::Error| Answer { id, error: Some(error.to_string()), ..Answer::default() };
             self.answer = Some(job.result().unwrap_or_else(failed));
         }
-        let has_pool = self.files.is_marked(Mark::Exporting);
-        let has_unsaved_differences = has_pool.then(|| self.files.is_marked(Mark::UnsavedDifferences));
+        let has_pool = self.server.files.is_marked(Mark::Exporting);
+        let has_unsaved_differences = has_pool.then(|| self.server.files.is_marked(Mark::UnsavedDifferences));
         let letter =
             Letter { question: self.own_question(), answer: self.answer.clone(), has_unsaved_differences };
         serde_json::to_vec(&letter).unwrap_or_default()
     }
 
     fn own_question(&self) -> Option<Question> {
-        let file = File::open(self.files.transient(QUESTION)).ok()?;
-        if file.try_lock_shared().is_ok() {
-            return None;
-        }
-        serde_json::from_str(&io::read_to_string(file).ok()?).ok()
+        serde_json::from_str(&self.server.files.posted_question()?).ok()
     }
-}
-
-/// In one step, for the other process.
-fn replace(path: &Path, content: &[u8]) -> io::Result<File> {
-    let mut file = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
-    file.write_all(content)?;
-    Ok(file.persist(path)?)
 }

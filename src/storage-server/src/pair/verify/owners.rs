@@ -6,29 +6,20 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use serde::{Deserialize, Serialize};
-
-use super::compare::Difference;
+use super::BlockOwner;
 use crate::durable::names;
 use crate::extents::{PIECE_EXTENTS, Place, spans};
 
 /// A block of a golden image is in each of its clones.
 const MAX_OWNERS: usize = 16;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Owner {
-    /// Inside the pool. The name of a volume's file has its ID.
-    pub(super) file: String,
-    pub(super) byte: u64,
-}
-
 /// By each block's first byte. Ends early if `go_on` fails, as an open file keeps the pool mounted.
-pub(super) fn find(
+pub(in crate::pair) fn find(
     pool: &Path,
-    blocks: &[Difference],
+    blocks: &[u64],
     go_on: impl Fn() -> io::Result<()>,
-) -> io::Result<BTreeMap<u64, Vec<Owner>>> {
-    let mut owners = BTreeMap::from_iter(blocks.iter().map(|block| (block.bytes.start, Vec::new())));
+) -> io::Result<BTreeMap<u64, Vec<BlockOwner>>> {
+    let mut owners = BTreeMap::from_iter(blocks.iter().map(|start| (*start, Vec::new())));
     if owners.is_empty() {
         return Ok(owners);
     }
@@ -54,7 +45,7 @@ pub(super) fn find(
                 let Place::Shifted(shift) = span.place else { continue };
                 let on_disk = span.bytes.start.wrapping_add(shift)..span.bytes.end.wrapping_add(shift);
                 for (start, list) in owners.range_mut(on_disk).filter(|(_, list)| list.len() < MAX_OWNERS) {
-                    list.push(Owner { file: name.clone(), byte: start.wrapping_sub(shift) });
+                    list.push(BlockOwner { file: name.clone(), byte: start.wrapping_sub(shift) });
                 }
             }
         }

@@ -2,18 +2,17 @@
 
 use std::io;
 use std::ops::Range;
-use std::path::PathBuf;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use rustix::io::Errno;
+use tasks::{block_for, now};
 
 use super::compare::{BLOCK, CHUNK, units};
 use super::mail::{Answer, Question};
 use crate::durable::errno_of;
-use crate::pair::{PairConfig, disk};
+use crate::pair::{LocalDisk, PairConfig};
 
 /// A write may have to wait for one read, so a slow disk gets smaller reads. The time is well above a read's wait on a
 /// busy disk, which a smaller read would not shorten.
@@ -21,7 +20,6 @@ const READ_TIME: Duration = Duration::from_millis(300);
 const SMALLEST_READ: u64 = 8 * BLOCK;
 
 pub(super) struct Reader {
-    disk: PathBuf,
     /// At the highest speed.
     chunk_time: Duration,
     read_bytes: u64,
@@ -30,12 +28,13 @@ pub(super) struct Reader {
 impl Reader {
     pub(super) fn new(pair: &PairConfig) -> Self {
         let chunk_time = Duration::from_secs(1) / pair.resync_mib_per_second;
-        Self { disk: pair.disk.clone(), chunk_time, read_bytes: SMALLEST_READ }
+        Self { chunk_time, read_bytes: SMALLEST_READ }
     }
 
     /// Ends early if `go_on` fails.
     pub(super) fn answer(
         &mut self,
+        disk: &dyn LocalDisk,
         question: &Question,
         go_on: impl Fn() -> io::Result<()>,
     ) -> io::Result<Answer> {
@@ -47,12 +46,12 @@ impl Reader {
             }
         };
         for chunk in units(&question.ranges, CHUNK) {
-            match self.read(&chunk, &go_on)? {
+            match self.read(disk, &chunk, &go_on)? {
                 Some(data) => data.chunks(question.unit_bytes as usize).for_each(|unit| add(Some(unit))),
                 None if chunk.end - chunk.start <= question.unit_bytes => add(None),
                 None => {
                     for unit in units(&[chunk], question.unit_bytes) {
-                        add(self.read(&unit, &go_on)?.as_deref());
+                        add(self.read(disk, &unit, &go_on)?.as_deref());
                     }
                 }
             }
@@ -63,6 +62,7 @@ impl Reader {
     /// `None` if the disk fails a part of it.
     fn read(
         &mut self,
+        disk: &dyn LocalDisk,
         range: &Range<u64>,
         go_on: &impl Fn() -> io::Result<()>,
     ) -> io::Result<Option<Vec<u8>>> {
@@ -71,9 +71,9 @@ impl Reader {
         while start < range.end {
             go_on()?;
             let bytes = self.read_bytes.min(range.end - start);
-            let begun = Instant::now();
-            let result = disk::read(&self.disk, start, bytes as usize);
-            sleep(self.pause_after(bytes, begun.elapsed()));
+            let begun = now();
+            let result = disk.read(start, bytes as usize);
+            block_for(self.pause_after(bytes, now() - begun));
             match result {
                 Ok(piece) => data.extend_from_slice(&piece),
                 Err(error) if matches!(errno_of(&error), Some(Errno::IO | Errno::NODATA | Errno::ILSEQ)) => {
@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn a_slow_disk_gets_small_reads_and_half_of_the_time() {
         let chunk_time = Duration::from_millis(5);
-        let mut reader = Reader { disk: PathBuf::new(), chunk_time, read_bytes: SMALLEST_READ };
+        let mut reader = Reader { chunk_time, read_bytes: SMALLEST_READ };
         for (bytes_per_ms, read_bytes) in [(2_000_000, CHUNK), (200, SMALLEST_READ)] {
             for _ in 0..10 {
                 let took = Duration::from_millis(reader.read_bytes / bytes_per_ms);
@@ -117,8 +117,7 @@ mod tests {
 
     #[test]
     fn a_disk_that_is_only_busy_gets_whole_chunks() {
-        let mut reader =
-            Reader { disk: PathBuf::new(), chunk_time: Duration::ZERO, read_bytes: SMALLEST_READ };
+        let mut reader = Reader { chunk_time: Duration::ZERO, read_bytes: SMALLEST_READ };
         for _ in 0..5 {
             reader.pause_after(reader.read_bytes, Duration::from_millis(120));
         }

@@ -2,21 +2,17 @@
 //!
 //! The pool is unmounted meanwhile. So no write comes between the comparison and the repair, and XFS keeps nothing in its cache.
 
-use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use rustix::fs::OFlags;
 use state_machine::Side;
 
 use super::compare::{Difference, unchanged};
 use super::journal::Directory;
+use super::mail;
 use super::servers::{Servers, no_answer};
-use super::{LOCK, mail};
 use crate::config::ServerConfig;
-use crate::pair::{PairFiles, maintenance, not_primary};
+use crate::pair::{Blocks, Server, not_primary};
 
 /// I/O is not paused for a server that has been silent for longer.
 const MAX_SILENCE: Duration = Duration::from_secs(5);
@@ -34,15 +30,19 @@ pub struct Repaired {
 /// `only` has the first bytes of the blocks to repair; if it is empty, all are repaired. A block that only one side can read gets
 /// that side's version.
 pub fn repair(config: &ServerConfig, keep: Side, only: &[u64]) -> io::Result<Repaired> {
-    let files = PairFiles::of(config);
-    let directory = Directory::of(config);
-    let servers = Servers::new(config)?;
+    repair_on(&*Server::of(config)?, keep, only)
+}
+
+/// See [`repair`].
+pub fn repair_on(server: &Server, keep: Side, only: &[u64]) -> io::Result<Repaired> {
+    let directory = Directory(&*server.files);
+    let servers = Servers::new(server);
     if !servers.has_pool {
         return Err(not_primary().into());
     }
     servers.check()?;
-    let lock = files.open_transient(LOCK)?;
-    lock.try_lock().map_err(|_| io::Error::other("a verification is running; wait for its end"))?;
+    let running = || io::Error::other("a verification is running; wait for its end");
+    let _lock = server.files.try_lock_verification()?.ok_or_else(running)?;
     let mut journal = directory.read()?;
     // A part of one copy can make the other one's file system inconsistent.
     if only.is_empty() && journal.is_cut_short() {
@@ -62,19 +62,19 @@ pub fn repair(config: &ServerConfig, keep: Side, only: &[u64]) -> io::Result<Rep
         return Ok(Repaired::default());
     }
     let kept = usize::from(keep == Side::Second);
-    let mut contents = BTreeMap::new();
+    let mut contents = Blocks::new();
     for block in &blocks {
         // Both are read: the version that is overwritten has to be intact in its file.
         let content = directory.load(block, kept)?.or(directory.load(block, 1 - kept)?);
         contents.extend(content.map(|content| (block.bytes.start, content)));
     }
-    if mail::silence(&files) > MAX_SILENCE {
+    if mail::silence(&*server.files) > MAX_SILENCE {
         return Err(no_answer());
     }
 
-    let device = maintenance::begin(config)?;
-    let written = write(config, &device, &blocks, &contents);
-    let ended = maintenance::end(config);
+    server.begin_maintenance()?;
+    let written = write(server, &blocks, contents);
+    let ended = server.end_maintenance();
     let written = written?;
     ended?;
 
@@ -90,22 +90,12 @@ pub fn repair(config: &ServerConfig, keep: Side, only: &[u64]) -> io::Result<Rep
     Ok(Repaired { written, skipped: blocks.len() - written })
 }
 
-fn write(
-    config: &ServerConfig,
-    device: &str,
-    blocks: &[Difference],
-    contents: &BTreeMap<u64, Vec<u8>>,
-) -> io::Result<usize> {
-    // From here on, nobody can end the maintenance and mount the pool.
-    let mirror = File::options().write(true).custom_flags(OFlags::EXCL.bits().cast_signed()).open(device)?;
-    let mut servers = Servers::new(config)?;
-    servers.deadline = Some(Instant::now() + MAX_PAUSE);
-    let mut written = 0;
-    for block in unchanged(&mut servers, blocks)? {
-        if let Some(content) = contents.get(&block.bytes.start) {
-            mirror.write_all_at(content, block.bytes.start)?;
-            written += 1;
-        }
-    }
-    mirror.sync_all().map(|()| written)
+fn write(server: &Server, blocks: &[Difference], mut contents: Blocks) -> io::Result<usize> {
+    // While this process has the device, nobody can end the maintenance and mount the pool.
+    server.drbd.driver.write_device(&mut || {
+        let mut servers = Servers::new(server);
+        servers.deadline = Some(tasks::now() + MAX_PAUSE);
+        let unchanged = unchanged(&mut servers, blocks)?;
+        Ok(unchanged.iter().filter_map(|block| contents.remove_entry(&block.bytes.start)).collect())
+    })
 }

@@ -43,7 +43,7 @@ pub(super) fn summary(config: &ServerConfig, journal: &Journal) -> Option<String
 }
 
 /// Each block with its files and its saved versions. `own` is the primary's side.
-pub(super) fn details(directory: &Directory, journal: &Journal, own: Side) -> String {
+pub(super) fn details(directory: &Directory<'_>, journal: &Journal, own: Side) -> String {
     let primary = usize::from(own == Side::Second);
     let mut text = String::new();
     for block in &journal.differences {
