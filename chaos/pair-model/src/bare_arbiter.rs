@@ -55,9 +55,12 @@ impl BareArbiter {
         let mut input = Input { record: self.pair, ..Input::default() };
         if self.now.is_multiple_of(CALL_INTERVAL) {
             let advice = Situation { pair: self.pair, ..situation }.advice();
-            let order =
-                self.pair.map(|pair| Order { cluster: cluster.clone(), pair, advice, letter: Vec::new() });
-            input.calls.extend([0, 1].map(|server| (2 * self.now + server, server, order.clone())));
+            for server in 0..2 {
+                let letter =
+                    servers[1 - server].report().map(|it| it.checks.letter.clone()).unwrap_or_default();
+                let order = self.pair.map(|pair| Order { cluster: cluster.clone(), pair, advice, letter });
+                input.calls.push((2 * self.now + server, server, order));
+            }
         }
         input
     }

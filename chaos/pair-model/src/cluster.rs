@@ -9,12 +9,17 @@ use state_machine::{Pair, PairChange};
 use crate::bare_arbiter::BareArbiter;
 use crate::faults::{FAULTS, Pace};
 use crate::network::Caller;
+use crate::run::Run;
 use crate::world::{SECOND, Violation, World};
 
 pub const TICK: Duration = Duration::from_millis(1_000 / SECOND);
 
+pub(crate) fn duration_of(ticks: u64) -> Duration {
+    Duration::from_millis(ticks * (1_000 / SECOND))
+}
+
 /// All that is around the pair.
-pub trait Cluster: Debug {
+pub trait Cluster: Debug + Send {
     /// Returns after a [`TICK`].
     fn pass_tick(&mut self, output: Output) -> Input;
 }
@@ -57,7 +62,7 @@ pub struct Input {
 }
 
 /// What the faults lead to.
-pub(crate) const CONSEQUENCES: [&str; 10] = [
+pub(crate) const CONSEQUENCES: [&str; 12] = [
     "cached writes lost",
     "fault between two steps",
     "flush stuck",
@@ -68,6 +73,8 @@ pub(crate) const CONSEQUENCES: [&str; 10] = [
     "pool mounted past DRBD",
     "reconnection without a copy",
     "reset for a stuck flush",
+    "verification ended",
+    "verification resumed by the other server",
 ];
 
 const CHANGES: [&str; 10] = [
@@ -96,12 +103,12 @@ pub fn name_of(change: PairChange) -> &'static str {
 
 /// Returns only after a violation.
 pub fn run_in(cluster: Box<dyn Cluster>, seed: u64, pace: Pace) {
-    let mut world = World::new(cluster, seed, pace);
-    world.play();
-    while !world.is_over() {
-        world.tick();
+    let mut run = Run::new(World::new(cluster, seed, pace));
+    run.play();
+    while !run.world().is_over() {
+        run.tick();
     }
-    world.exchange();
+    run.world().exchange();
 }
 
 impl World {
@@ -156,16 +163,11 @@ impl World {
 
     fn state_of(&self, at: usize) -> ServerState {
         let server = &self.servers[at];
-        let has_hung_disk =
-            self.is_disk_hung(at) || server.drbd.kernel.link.is_up() && self.is_disk_hung(1 - at);
         ServerState {
             is_running: server.is_running,
             is_exporting: server.is_exporting,
-            is_reachable: server.is_reachable && self.is_awake(at),
-            can_write: self.is_awake(at)
-                && !server.drbd.is_suspended()
-                && !self.is_unaware(at)
-                && !has_hung_disk,
+            is_reachable: server.is_reachable() && self.is_awake(at),
+            can_write: self.is_awake(at) && server.drbd.has_data() && !self.holds_writes(at),
         }
     }
 }

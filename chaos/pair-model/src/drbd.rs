@@ -2,11 +2,10 @@
 //!
 //! This crate follows `drivers/block/drbd/` of Linux 6.12: `drbd_nl.c`, `drbd_receiver.c`, `drbd_req.c` and `drbd_worker.c`.
 
-use appliance::pair::{Disk, Facts, Link, Writing};
+use appliance::pair::{Disk, Facts, Link};
 use state_machine::Incarnation;
 
 use crate::blocks::{BlockSet, Blocks};
-use crate::cluster::TICK;
 use crate::generations::Generations;
 use crate::rng::Rng;
 use crate::writes::Write;
@@ -48,17 +47,14 @@ pub(crate) struct Kernel {
     pub(crate) owes_flush: bool,
     /// An empty flush has ended during a suspension. Only a reboot ends that.
     pub(crate) has_stuck_flush: bool,
+    pub(crate) stuck_since: u64,
     /// The link was lost, and DRBD reconnects by itself: the member has not acted on the link since.
     pub(crate) is_unattended: bool,
-    /// The member has suspended I/O in order to detach the disk.
-    pub(crate) is_abandoning: bool,
-    /// The disk has failed without a link, and there has been none since.
-    pub(crate) has_failed_unlinked: bool,
-    /// For how long the disk has had a request that it does not complete.
-    pub(crate) hung_ticks: u64,
+    /// I/O is suspended by a command.
+    pub(crate) is_held: bool,
+    /// Since the last command to connect.
+    pub(crate) sent_kib: u64,
     pub(crate) is_shut_down: bool,
-    /// The whole disk was read since the last copy.
-    pub(crate) is_read: bool,
     /// Ticks since the last packet from the peer.
     pub(crate) silence: u64,
 }
@@ -73,11 +69,6 @@ pub(crate) struct Drbd {
 impl Drbd {
     pub(crate) fn facts(&self) -> Facts {
         let Kernel { incarnation, is_primary, peer_is_primary, link, disk, peer_disk, .. } = self.kernel;
-        if incarnation.is_none() || self.kernel.is_abandoning {
-            return Facts::default();
-        }
-        // Only the oldest write shows.
-        let is_hidden = self.is_suspended() && self.kernel.write.is_some();
         let differing = if self.has_disk() { self.metadata.bitmap.count_ones() } else { 0 };
         Facts {
             incarnation,
@@ -88,21 +79,13 @@ impl Drbd {
             peer_disk,
             is_suspended: self.is_suspended(),
             differing_bytes: u64::from(differing) * 4096,
-            has_cache: self.blocks.has_cache,
-            has_stuck_request: (!is_hidden).then_some(self.kernel.has_stuck_flush),
-            has_failed_alone: disk == Disk::Failed
-                && (peer_disk == Disk::Incomplete || self.kernel.has_failed_unlinked),
-            writing: self.writing(),
             ..Facts::default()
         }
     }
 
-    fn writing(&self) -> Writing {
-        match self.kernel {
-            Kernel { is_shut_down: true, .. } => Writing::ShutDown,
-            _ if !self.kernel.is_primary || self.is_suspended() => Writing::Unknown,
-            Kernel { hung_ticks, .. } => Writing::after(TICK * hung_ticks as u32),
-        }
+    /// Whether a request can succeed.
+    pub(crate) fn has_data(&self) -> bool {
+        self.kernel.disk == Disk::UpToDate || self.kernel.peer_disk == Disk::UpToDate
     }
 
     pub(crate) fn has_disk(&self) -> bool {
@@ -110,7 +93,7 @@ impl Drbd {
     }
 
     pub(crate) fn is_suspended(&self) -> bool {
-        self.kernel.is_fenced || self.kernel.lacks_data || self.kernel.is_abandoning
+        self.kernel.is_fenced || self.kernel.lacks_data || self.kernel.is_held
     }
 
     /// `lo:` in /proc/drbd is not 0.
@@ -127,13 +110,13 @@ impl Drbd {
         }
     }
 
-    pub(crate) fn attach(&mut self, rng: &mut Rng) {
+    pub(crate) fn attach(&mut self, incarnation: Incarnation) {
         let metadata = &mut self.metadata;
         if metadata.was_primary {
             metadata.bitmap |= metadata.activity_log;
         }
         self.kernel = Kernel {
-            incarnation: Some(Incarnation(rng.number())),
+            incarnation: Some(incarnation),
             disk: match (metadata.is_consistent, metadata.is_peer_outdated) {
                 (false, _) => Disk::Incomplete,
                 (true, false) => Disk::Consistent,
@@ -143,6 +126,15 @@ impl Drbd {
             has_crashed: metadata.was_primary,
             ..Kernel::default()
         };
+    }
+
+    /// Nothing flushes the cache, and the metadata keeps its flags.
+    pub(crate) fn detach(&mut self) {
+        if self.has_disk() {
+            self.metadata.bitmap |= self.kernel.transfer_log;
+            self.kernel.disk = Disk::Failed;
+            self.check_data();
+        }
     }
 
     /// Before this copy gets a write that the peer does not get.
@@ -174,8 +166,7 @@ impl Drbd {
     }
 
     pub(crate) fn check_data(&mut self) {
-        let Kernel { is_primary, disk, peer_disk, .. } = self.kernel;
-        self.kernel.lacks_data = is_primary && disk != Disk::UpToDate && peer_disk != Disk::UpToDate;
+        self.kernel.lacks_data = self.kernel.is_primary && !self.has_data();
     }
 
     /// `is_permitted`: the fencing handler says that the peer is outdated.
@@ -204,13 +195,12 @@ impl Drbd {
         if self.kernel.is_fenced {
             self.diverge(rng);
         }
-        (self.kernel.is_fenced, self.kernel.lacks_data) = (false, false);
+        (self.kernel.is_fenced, self.kernel.lacks_data, self.kernel.is_held) = (false, false, false);
     }
 
     /// Nothing flushes the cache. The rest stays, so the disk may be attached again.
     pub(crate) fn fail_disk(&mut self, rng: &mut Rng) {
         self.blocks.lose_power(rng);
-        self.kernel.has_failed_unlinked = !self.kernel.link.is_up();
         (self.kernel.disk, self.kernel.exposed) = (Disk::Failed, self.metadata.generations.current);
         self.check_data();
     }

@@ -1,13 +1,19 @@
 //! The faults, and how often a seed has them.
 
-use appliance::pair::{Link, Maintenance, Request};
+use std::time::Duration;
+
+use appliance::pair::{Link, Request};
 use state_machine::PairPhase;
 
-use crate::blocks::BLOCKS;
+use crate::blocks::{BLOCKS, SPACING_BYTES};
+use crate::programs::Command;
 use crate::rng::Rng;
 use crate::server::Server;
 use crate::world::{SECOND, World};
 use crate::writes::Stage;
+
+/// Longer than the time between two verifications.
+const MONTH: Duration = Duration::from_secs(31 * 24 * 3600);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
@@ -22,6 +28,7 @@ pub(crate) enum Fault {
     ShutDown,
     Maintenance,
     Damage,
+    MonthPasses,
     LinkCut,
     Partition,
     UnreliableNetwork,
@@ -32,7 +39,7 @@ pub(crate) enum Fault {
 }
 
 /// Each fault with its name and its weight.
-pub(crate) const FAULTS: [(Fault, &str, usize); 18] = [
+pub(crate) const FAULTS: [(Fault, &str, usize); 19] = [
     (Fault::PowerCut, "power cut", 4),
     (Fault::PowerCutOfBoth, "power cut of both", 1),
     (Fault::Kill, "process killed", 3),
@@ -44,6 +51,7 @@ pub(crate) const FAULTS: [(Fault, &str, usize); 18] = [
     (Fault::ShutDown, "file system shut down", 1),
     (Fault::Maintenance, "maintenance", 1),
     (Fault::Damage, "verification finds a difference", 2),
+    (Fault::MonthPasses, "verification due", 3),
     (Fault::LinkCut, "link cut", 4),
     (Fault::Partition, "server cut off from the controllers", 4),
     (Fault::UnreliableNetwork, "messages lost, late and twice", 3),
@@ -70,6 +78,7 @@ pub(crate) struct Profile {
     pub(crate) steps_per_fault: u64,
     pub(crate) ticks_per_copied_block: u64,
     pub(crate) ticks_per_flush: u64,
+    pub(crate) ticks_per_read_mib: u64,
     pub(crate) writes_per_pause: u64,
 }
 
@@ -80,11 +89,16 @@ impl Profile {
         Self {
             faults: chosen.flat_map(|&(fault, _, weight)| vec![fault; weight]).collect(),
             ticks_per_fault: rng.pick(&[2, 5, 15]) * SECOND * ticks,
-            steps_per_fault: rng.pick(&[40, 200, 1000]) * steps,
+            steps_per_fault: rng.pick(&[80, 400, 2000]) * steps,
             ticks_per_copied_block: rng.pick(&[1, 1, 5]),
             ticks_per_flush: rng.pick(&[1, 5, 30]),
+            ticks_per_read_mib: rng.pick(&[0, 0, 2, 40]),
             writes_per_pause: rng.pick(&[3, 30, 1000]),
         }
+    }
+
+    pub(crate) fn ticks_to_read(&self, bytes: u64) -> u64 {
+        (bytes * self.ticks_per_read_mib) >> 20
     }
 }
 
@@ -151,10 +165,8 @@ impl World {
             Fault::DiskHang => self.servers[at].disk_hung_until = until,
             Fault::ShutDown | Fault::Maintenance if !self.serves(at) => return false,
             Fault::ShutDown => self.servers[at].drbd.kernel.is_shut_down = true,
-            Fault::Maintenance => {
-                (self.servers[at].maintenance, self.servers[at].maintained_until) =
-                    (Maintenance::Asked, until);
-            }
+            Fault::Maintenance => self.servers[at].next_command = Some(Command::Maintain { until }),
+            Fault::MonthPasses => self.skipped += MONTH,
             Fault::Damage => return self.damage_standby(),
             Fault::LinkCut => self.wire.cut_until = until,
             Fault::Partition => self.network.partitioned_until[at] = until,
@@ -212,7 +224,7 @@ impl World {
         is_possible
     }
 
-    /// A block goes bad just as a verification reads it. Nothing protects against damage that is not found yet.
+    /// A block goes bad just as DRBD's verification, which 0.4.0 runs, reads it. Nothing protects against damage that is not found yet.
     fn damage_standby(&mut self) -> bool {
         let Some(pair) = self.record.filter(|pair| pair.phase == PairPhase::Mirrored) else { return false };
         let is_settled = self.servers.iter().all(|it| {
@@ -230,6 +242,7 @@ impl World {
             drbd.metadata.bitmap |= 1 << block;
         }
         self.is_damaged = true;
+        self.verifications.may_list.insert(block as u64 * SPACING_BYTES);
         true
     }
 

@@ -2,7 +2,7 @@
 
 use appliance::pair::{Disk, Link};
 
-use crate::blocks::BlockSet;
+use crate::blocks::{BlockSet, DISK_BYTES};
 use crate::drbd::Drbd;
 use crate::generations::{Generations, Relation, relate};
 use crate::world::{SECOND, World};
@@ -14,6 +14,8 @@ pub(crate) struct Wire {
     pub(crate) cut_until: u64,
     /// The source of the last resynchronization.
     source: usize,
+    /// DRBD's verification holds back writes until then.
+    compares_until: u64,
 }
 
 /// The result of comparing two copies.
@@ -183,9 +185,9 @@ impl World {
             }
             // The transfer log is emptied as if the peer had flushed.
             (kernel.link, kernel.is_fenced, kernel.gives_way, kernel.transfer_log) = (link, false, false, 0);
-            (kernel.has_failed_unlinked, kernel.is_read) = (false, false);
         }
         self.wire.is_established = true;
+        self.wire.compares_until = 0;
         self.exchange_states();
     }
 
@@ -203,10 +205,25 @@ impl World {
         self.wire.source = source;
     }
 
+    /// DRBD compares 16 MiB at a time, which here is the whole disk. Returns false without a link.
+    pub(crate) fn begin_drbd_verification(&mut self) -> bool {
+        let is_possible = self.is_link_working() && self.servers.iter().all(|it| it.facts().is_mirroring());
+        if is_possible {
+            self.servers.iter_mut().for_each(|server| server.drbd.kernel.link = Link::Verifying);
+            self.wire.compares_until = self.now + self.profile.ticks_to_read(DISK_BYTES);
+        }
+        is_possible
+    }
+
+    /// A write cannot enter the activity log while its extent is being compared.
+    pub(crate) fn is_comparing(&self, at: usize) -> bool {
+        self.servers[at].drbd.kernel.link == Link::Verifying && self.now < self.wire.compares_until
+    }
+
     fn step_background(&mut self) {
         match self.servers[0].drbd.kernel.link {
             Link::Copying if self.rng.one_in(self.profile.ticks_per_copied_block) => self.copy_block(),
-            Link::Verifying if self.rng.one_in(5 * SECOND) => {
+            Link::Verifying if !self.is_comparing(0) && self.rng.one_in(5 * SECOND) => {
                 self.servers.iter_mut().for_each(|server| server.drbd.kernel.link = Link::Connected);
             }
             Link::Off | Link::Waiting | Link::Copying | Link::Verifying | Link::Connected => {}

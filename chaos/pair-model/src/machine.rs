@@ -1,244 +1,354 @@
-//! The member's actions, as in `src/storage-server/src/pair/machine.rs`. Time passes and faults strike between any two.
+//! A server's machine, as the shipped code gets it: the disk, the network and the mount. `drbdsetup` and `files` have the rest.
+//! Time passes and faults strike between any two changes.
 
+use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
+use std::time::Duration;
 
-use appliance::pair::{Action, Disk, Facts, Link, Machine, Maintenance, Note, STUCK_REQUEST};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use storage_server::pair::{BlockOwner, DrbdDriver, LocalDisk, Mount, Network, PoolService};
+use tasks::block_for;
+use tokio::time::Instant;
 
-use crate::blocks::BlockSet;
-use crate::drbd::{Kernel, Metadata};
+use crate::cluster::{TICK, duration_of};
 use crate::faults::Fault;
+use crate::server::Server;
+use crate::threads::instant_of;
 use crate::world::{SECOND, World};
 
 const BETWEEN_STEPS: [Fault; 6] =
     [Fault::PowerCut, Fault::PowerCutOfBoth, Fault::Kill, Fault::Freeze, Fault::LinkCut, Fault::DiskFailure];
+const EIO: i32 = 5;
+/// How long arping waits for an answer.
+const ARP_TIMEOUT: Duration = Duration::from_secs(2);
 
-const DISK_TIMEOUT: u64 = 20 * SECOND;
-
-/// The member's process on one server. After it has ended, each call fails without an effect.
-pub(crate) struct Process<'a> {
-    pub(crate) world: &'a mut World,
+/// Only for the server's threads.
+pub(crate) struct Machine {
+    pub(crate) world: Arc<Mutex<World>>,
     pub(crate) at: usize,
 }
 
-fn require(holds: bool, otherwise: &'static str) -> io::Result<()> {
+pub(crate) fn require(holds: bool, otherwise: &'static str) -> io::Result<()> {
     if holds { Ok(()) } else { Err(io::Error::other(otherwise)) }
 }
 
-impl Process<'_> {
-    /// Also waits for the end of a freeze.
-    fn wait_while(&mut self, condition: impl Fn(&World) -> bool) -> io::Result<()> {
-        let (world, at) = (&mut *self.world, self.at);
-        while world.servers[at].is_running && !world.is_over() && (!world.is_awake(at) || condition(world)) {
-            world.tick();
-        }
-        require(world.servers[at].is_running && !world.is_over(), "the process has ended")
+impl Machine {
+    /// All threads of a run are one thread of the system, so a wait for the lock would never end.
+    pub(crate) fn world(&self) -> MutexGuard<'_, World> {
+        self.world.try_lock().expect("nothing else has the world")
     }
 
-    /// Before and after each change.
-    fn pause(&mut self) -> io::Result<()> {
-        let (world, at) = (&mut *self.world, self.at);
-        if world.servers[at].is_running
-            && world.has_faults()
-            && world.rng.one_in(world.profile.steps_per_fault)
-        {
-            let fault = world.rng.pick(&BETWEEN_STEPS);
-            if world.inject(fault, at) {
-                world.count("fault between two steps");
-            }
+    pub(crate) fn server(&self) -> MappedMutexGuard<'_, Server> {
+        MutexGuard::map(self.world(), |world| &mut world.servers[self.at])
+    }
+
+    pub(crate) fn wait_while(&self, condition: impl Fn(&World) -> bool) {
+        while condition(&self.world()) {
+            block_for(TICK);
         }
-        let until = world.now + if world.rng.one_in(8) { world.rng.between(1, SECOND / 2) } else { 0 };
-        self.wait_while(|world| world.now < until)
+    }
+
+    /// The thread does not return from a fault that ends its process.
+    pub(crate) fn risk_fault(&self) {
+        let mut world = self.world();
+        let steps = world.profile.steps_per_fault;
+        if !(world.has_faults() && world.rng.one_in(steps)) {
+            return;
+        }
+        let fault = world.rng.pick(&BETWEEN_STEPS);
+        if world.inject(fault, self.at) {
+            world.count("fault between two steps");
+            drop(world);
+            block_for(TICK);
+        }
+    }
+
+    fn pause(&self) {
+        self.risk_fault();
+        if self.world().rng.one_in(16) {
+            let ticks = self.world().rng.between(1, SECOND / 2);
+            block_for(duration_of(ticks));
+        }
     }
 
     /// A change that fails may have taken effect.
-    fn change(&mut self, work: impl FnOnce(&mut Self) -> io::Result<()>) -> io::Result<()> {
-        self.pause()?;
-        let fails = self.world.now < self.world.servers[self.at].failing_until && self.world.rng.one_in(2);
-        require(!fails || self.world.rng.one_in(2), "failed without an effect")?;
-        work(self)?;
-        self.pause()?;
+    pub(crate) fn change(&self, name: &str, work: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        self.pause();
+        let mut world = self.world();
+        let fails = world.now < world.servers[self.at].failing_until && world.rng.one_in(3);
+        require(!fails || world.rng.one_in(2), "failed without an effect")?;
+        world.tell(format_args!("server {}: {name}", self.at));
+        drop(world);
+        work()?;
+        self.pause();
         require(!fails, "failed after its effect")
     }
 
-    /// Mounting and unmounting write to both disks, and flush them. Returns false if I/O is suspended.
-    fn write_file_system(&mut self) -> io::Result<bool> {
+    fn set(&self, name: &str, work: impl FnOnce(&mut Server)) -> io::Result<()> {
+        self.change(name, || {
+            work(&mut self.server());
+            Ok(())
+        })
+    }
+
+    /// A synchronous write of the file system, which flushes both disks.
+    pub(crate) fn write_file_system(&self) -> io::Result<()> {
         let at = self.at;
-        self.wait_while(|world| {
-            let drbd = &world.servers[at].drbd;
-            !drbd.is_suspended()
-                && (drbd.kernel.write.is_some() || world.is_unaware(at) || world.is_disk_hung(at))
-        })?;
-        let drbd = &mut self.world.servers[at].drbd;
-        if drbd.is_suspended() {
-            return Ok(false);
+        self.wait_while(|world| world.holds_writes(at) || world.servers[at].drbd.kernel.write.is_some());
+        let mut world = self.world();
+        let drbd = &mut world.servers[at].drbd;
+        require(drbd.has_data(), "no disk takes the write")?;
+        if drbd.has_disk() {
+            drbd.blocks.flush();
         }
-        drbd.blocks.flush();
         if drbd.kernel.link.is_up() {
-            self.world.acknowledge_barrier(at);
+            world.acknowledge_barrier(at);
         }
-        Ok(true)
-    }
-
-    /// Returns false if I/O is suspended.
-    fn unexport(&mut self) -> io::Result<bool> {
-        self.world.servers[self.at].is_exporting = false;
-        if !self.write_file_system()? {
-            return Ok(false);
-        }
-        let server = &mut self.world.servers[self.at];
-        require(!server.drbd.kernel.has_stuck_flush, STUCK_REQUEST)?;
-        server.unmount();
-        server.is_bypassing = false;
-        if server.maintenance == Maintenance::Asked {
-            server.maintenance = Maintenance::Reached;
-        }
-        Ok(true)
-    }
-
-    fn await_disk(&mut self) -> io::Result<()> {
-        let at = self.at;
-        self.wait_while(|world| world.is_disk_hung(at))
-    }
-
-    /// The link ends at once, but a standby's command waits for the writes that it has received.
-    fn disconnect(&mut self) -> io::Result<()> {
-        let is_receiving = self.world.servers[self.at].drbd.kernel.peer_is_primary;
-        self.world.disconnect(self.at);
-        if is_receiving { self.await_disk() } else { Ok(()) }
-    }
-
-    /// A primary's disk is detached by force, once it is idle.
-    fn abandon(&mut self) -> io::Result<()> {
-        let at = self.at;
-        self.disconnect()?;
-        if self.world.servers[at].drbd.kernel.is_primary {
-            self.world.servers[at].drbd.kernel.is_abandoning = true;
-            let deadline = self.world.now + DISK_TIMEOUT;
-            self.wait_while(|world| world.servers[at].drbd.is_disk_busy() && world.now < deadline)?;
-            let drbd = &self.world.servers[at].drbd;
-            require(!drbd.is_disk_busy(), "the disk does not complete its requests")?;
-            require(!drbd.kernel.has_stuck_flush, STUCK_REQUEST)?;
-        }
-        self.down();
         Ok(())
     }
 
-    pub(crate) fn down(&mut self) {
-        if self.world.servers[self.at].drbd.is_disk_busy() {
-            self.world.violate("panic", format!("server {} detaches a disk that has a request", self.at));
-        }
-        let server = &mut self.world.servers[self.at];
-        if server.drbd.has_disk() {
-            server.drbd.metadata.bitmap |= server.drbd.kernel.transfer_log;
-        }
-        let was_reachable = server.is_reachable;
-        server.unmount();
-        if std::mem::take::<Kernel>(&mut server.drbd.kernel).write.is_some() && was_reachable {
-            self.world.violate("error", format!("server {} fails a write while its port is open", self.at));
-        }
+    /// Fails unless this server can have DRBD's device for one user.
+    pub(crate) fn open_device(&self) -> io::Result<()> {
+        require(self.server().drbd.kernel.is_primary, "only a primary's device can be opened")?;
+        require(!self.is_device_in_use(), "the device is busy")
     }
 
-    fn promote(&mut self, is_alone: bool, is_forced: bool) -> io::Result<()> {
-        let at = self.at;
-        // A connected peer has to agree.
-        self.wait_while(|world| world.is_unaware(at))?;
-        let is_promoted = self.world.servers[at].drbd.promote(is_alone, is_forced, &mut self.world.rng);
-        require(is_promoted, "DRBD refuses the promotion")
+    pub(crate) fn await_disk(&self) {
+        self.wait_while(|world| world.is_disk_hung(self.at));
     }
 
-    pub(crate) fn perform(&mut self, action: Action) -> io::Result<()> {
-        let at = self.at;
-        self.world.tell(format_args!("server {at}: {action:?}"));
-        let server = &mut self.world.servers[at];
-        let has_disk = self.world.now >= server.disk_broken_until;
-        match action {
-            Action::Attach => {
-                if server.drbd.kernel.is_abandoning {
-                    self.abandon()?;
-                }
-                require(has_disk, "the disk is broken")?;
-                self.world.servers[at].drbd.attach(&mut self.world.rng);
-            }
-            Action::Forget => {
-                self.abandon()?;
-                self.world.servers[at].drbd.metadata = Metadata::default();
-                self.world.node.lacks_cuts[at] = None;
-            }
-            Action::Connect { gives_way } => {
-                require(server.drbd.kernel.link == Link::Off, "the link is configured")?;
-                (server.drbd.kernel.link, server.drbd.kernel.gives_way) = (Link::Waiting, gives_way);
-            }
-            Action::Disconnect => self.disconnect()?,
-            Action::Flush => {
-                require(has_disk, "the disk is broken")?;
-                self.await_disk()?;
-                self.world.servers[at].drbd.blocks.flush();
-            }
-            Action::Promote { is_alone, is_forced } => self.promote(is_alone, is_forced)?,
-            Action::Distrust => self.world.node.lacks_cuts[at] = None,
-            Action::Resume => {
-                server.drbd.resume(&mut self.world.rng);
-                server.drbd.kernel.is_unattended = false;
-            }
-            Action::Export => {
-                if server.is_bypassing {
-                    server.is_mounted_past_drbd = true;
-                    (server.drbd.metadata.bitmap, server.drbd.kernel.peer_disk) =
-                        (BlockSet::MAX, Disk::Incomplete);
-                    self.world.count("pool mounted past DRBD");
-                }
-                self.world.servers[at].is_exporting = self.write_file_system()?;
-                self.world.check_export(at);
-            }
-            Action::Open | Action::Close => {
-                server.is_reachable = action == Action::Open;
-                server.is_open = Some(server.is_reachable);
-            }
-            Action::Unexport => drop(self.unexport()?),
-            Action::Retire => {
-                if self.unexport()? {
-                    let drbd = &mut self.world.servers[at].drbd;
-                    drbd.kernel.is_primary = false;
-                    drbd.save();
-                }
-            }
-            Action::Abandon | Action::Bypass => {
-                self.abandon()?;
-                self.world.servers[at].is_bypassing = action == Action::Bypass;
-            }
+    fn is_disk_broken(&self) -> bool {
+        let world = self.world();
+        world.now < world.servers[self.at].disk_broken_until
+    }
+
+    /// The end of an export, and an unmount, wait for a stuck flush for ever.
+    fn await_requests(&self) {
+        self.wait_while(|world| {
+            let kernel = &world.servers[self.at].drbd.kernel;
+            kernel.write.is_some() || kernel.has_stuck_flush
+        });
+    }
+}
+
+impl LocalDisk for Machine {
+    fn check(&self) -> io::Result<()> {
+        require(!self.is_disk_broken(), "the disk is broken")
+    }
+
+    fn has_cache(&self) -> bool {
+        self.server().drbd.blocks.has_cache
+    }
+
+    /// A disk with a cache is one that 0.3.0 has set up.
+    fn has_refused_cache(&self) -> bool {
+        false
+    }
+
+    fn flush(&self) -> io::Result<()> {
+        self.change("flush", || {
+            self.check()?;
+            self.await_disk();
+            self.server().drbd.blocks.flush();
+            Ok(())
+        })
+    }
+
+    fn read(&self, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
+        let ticks = self.world().profile.ticks_to_read(bytes as u64);
+        if ticks > 0 {
+            block_for(duration_of(ticks));
         }
-        if self.world.is_link_working() {
-            self.world.exchange_states();
+        self.await_disk();
+        if self.is_disk_broken() {
+            return Err(io::Error::from_raw_os_error(EIO));
         }
+        Ok(self.server().drbd.blocks.content(offset, bytes))
+    }
+}
+
+impl Network for Machine {
+    fn prepare_closing(&self) -> io::Result<()> {
+        self.server().has_closing_script = true;
+        Ok(())
+    }
+
+    fn open_port(&self) -> io::Result<()> {
+        self.set("open the port", |server| server.is_port_closed = false)
+    }
+
+    fn close_port(&self) -> io::Result<()> {
+        self.set("close the port", |server| server.is_port_closed = true)
+    }
+
+    fn has_address(&self) -> bool {
+        self.server().has_address
+    }
+
+    fn take_address(&self) -> io::Result<()> {
+        self.set("take the address", |server| server.has_address = true)
+    }
+
+    fn give_up_address(&self) -> io::Result<()> {
+        if !self.has_address() {
+            return Ok(());
+        }
+        self.set("give up the address", |server| server.has_address = false)
+    }
+
+    /// The node reaches each server that has the address.
+    fn announce_address(&self) {}
+
+    fn is_address_answered(&self) -> io::Result<bool> {
+        let other = 1 - self.at;
+        let is_answered = |world: &World| world.servers[other].has_address && world.is_awake(other);
+        let deadline = tasks::now() + ARP_TIMEOUT;
+        self.wait_while(|world| !is_answered(world) && tasks::now() < deadline);
+        Ok(is_answered(&self.world()))
+    }
+
+    /// The link has no other host.
+    fn admit_only_peer(&self) -> io::Result<()> {
         Ok(())
     }
 }
 
-impl Machine for Process<'_> {
-    fn facts(&mut self) -> io::Result<Facts> {
-        self.wait_while(|_| false)?;
-        Ok(self.world.servers[self.at].facts())
+impl Mount for Machine {
+    fn obstacle(&self) -> Option<String> {
+        None
     }
 
-    fn act(&mut self, action: Action) -> io::Result<()> {
-        let result = self.change(|process| process.perform(action));
-        if result.is_err() && matches!(action, Action::Open | Action::Close) {
-            self.world.servers[self.at].is_open = None;
+    fn is_mounted(&self) -> bool {
+        self.server().is_mounted
+    }
+
+    /// Nobody mounts a disk by hand.
+    fn is_disk_mounted(&self) -> io::Result<bool> {
+        Ok(false)
+    }
+
+    fn is_shut_down(&self) -> bool {
+        self.server().drbd.kernel.is_shut_down
+    }
+
+    fn mount(&self, _: &str, _: bool) -> io::Result<()> {
+        if self.is_mounted() {
+            return Ok(());
         }
-        result
+        self.change("mount", || {
+            self.open_device()?;
+            self.write_file_system()?;
+            self.server().is_mounted = true;
+            Ok(())
+        })
     }
 
-    fn store(&mut self, note: &Note) -> io::Result<()> {
-        self.change(|Process { world, at }| {
-            world.tell(format_args!("server {at} stores {note:?}"));
-            world.servers[*at].note = note.clone();
-            let before = world.servers[*at].confirmed_fence;
-            if note.fence < before {
-                world.violate("fence", format!("server {at} follows epoch {} after {before}", note.fence));
-            }
+    fn mount_past_drbd(&self) -> io::Result<()> {
+        self.change("mount past DRBD", || {
+            self.await_disk();
+            let mut world = self.world();
+            world.servers[self.at].is_mounted = true;
+            world.servers[self.at].is_mounted_past_drbd = true;
+            world.count("pool mounted past DRBD");
             Ok(())
-        })?;
-        self.world.servers[self.at].confirmed_fence = note.fence;
+        })
+    }
+
+    fn loop_device(&self) -> io::Result<Option<String>> {
+        Ok(self.server().is_mounted_past_drbd.then(|| "/dev/loop0".to_owned()))
+    }
+
+    /// Nobody freezes the file system.
+    fn thaw(&self) {}
+
+    /// Only the service opens the pool.
+    fn kill_users(&self) -> io::Result<()> {
         Ok(())
+    }
+
+    fn unmount(&self) -> io::Result<()> {
+        if !self.is_mounted() {
+            return Ok(());
+        }
+        self.change("unmount", || {
+            require(!self.server().has_exports, "the exports have the pool open")?;
+            self.await_requests();
+            // A file system that cannot write is unmounted all the same.
+            let _ = self.write_file_system();
+            self.server().unmount();
+            Ok(())
+        })
+    }
+
+    fn distrust_exports(&self) -> io::Result<()> {
+        self.change("distrust the exports", || {
+            self.world().node.lacks_cuts[self.at] = None;
+            Ok(())
+        })
+    }
+
+    fn restore_exports(&self) -> io::Result<()> {
+        self.change("restore the exports", || {
+            self.write_file_system()?;
+            let mut world = self.world();
+            let server = &mut world.servers[self.at];
+            require(server.is_mounted, "the pool is not mounted")?;
+            server.has_exports = true;
+            server.is_exporting = true;
+            world.check_export(self.at);
+            Ok(())
+        })
+    }
+
+    fn is_listening(&self) -> io::Result<bool> {
+        Ok(self.server().is_exporting)
+    }
+
+    fn withdraw_exports(&self, go_on: &mut dyn FnMut(usize) -> io::Result<()>) -> io::Result<()> {
+        if !self.server().has_exports {
+            return go_on(0);
+        }
+        self.set("disconnect the hosts", |server| server.is_exporting = false)?;
+        go_on(1)?;
+        self.change("end the exports", || {
+            self.await_requests();
+            let mut server = self.server();
+            server.has_exports = false;
+            server.is_exporting = false;
+            Ok(())
+        })
+    }
+
+    /// No process of an earlier release runs.
+    fn note_stop(&self) {}
+
+    /// The pool has no files.
+    fn owners(
+        &self,
+        blocks: &[u64],
+        go_on: &dyn Fn() -> io::Result<()>,
+    ) -> io::Result<BTreeMap<u64, Vec<BlockOwner>>> {
+        go_on().map(|()| blocks.iter().map(|start| (*start, Vec::new())).collect())
+    }
+}
+
+impl PoolService for Machine {
+    fn allow(&self) {
+        self.server().is_pool_open = true;
+    }
+
+    fn close(&self) {
+        self.server().is_pool_open = false;
+    }
+
+    /// The pool has no changes.
+    fn await_closed(&self, _: Duration) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn probing_since(&self) -> Option<Instant> {
+        let server = self.server();
+        if server.is_pool_open { server.probing_since.map(instant_of) } else { None }
     }
 }

@@ -23,7 +23,7 @@ pub(crate) struct Node {
 
 impl World {
     fn takes_io(&self, at: usize) -> bool {
-        self.is_awake(at) && self.servers[at].is_reachable && self.servers[at].is_exporting
+        self.is_awake(at) && self.servers[at].is_reachable() && self.servers[at].is_exporting
     }
 
     /// A deposed primary acknowledges no write. It answers all reads until DRBD notices that the link is gone, and then those of holes.

@@ -3,6 +3,7 @@
 use appliance::pair::{Disk, Order, Request, STUCK_REQUEST};
 use state_machine::{PairPhase, Side};
 
+use crate::programs::Command;
 use crate::world::{SECOND, World};
 
 impl World {
@@ -26,6 +27,18 @@ impl World {
             self.step_force();
         }
         is_possible
+    }
+
+    /// The operator repairs the bad block soon after a verification has listed it.
+    fn step_repair(&mut self) {
+        let is_possible = self.verifications.lists_bad_block && self.has_faults() && self.is_mirrored();
+        if let Some(pair) = self.record
+            && is_possible
+            && self.rng.one_in(2 * SECOND)
+        {
+            let keep = self.rng.pick(&Side::BOTH);
+            self.servers[pair.primary as usize].next_command = Some(Command::Repair { keep });
+        }
     }
 
     fn step_force(&mut self) {
@@ -69,6 +82,7 @@ impl World {
     /// Sooner or later, the operator resets a server whose report asks for that.
     pub(crate) fn step_operator(&mut self) {
         self.step_force();
+        self.step_repair();
         for at in 0..2 {
             let server = &self.servers[at];
             let is_asked =

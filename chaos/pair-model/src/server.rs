@@ -1,13 +1,23 @@
-//! A server: its power, and the process that runs the real [`Member`], as in `src/storage-server/src/pair/service.rs`.
+//! A server: its power, its processes, and what its kernel keeps beside DRBD.
 
-use appliance::pair::{Disk, Facts, Maintenance, Member, Note, Reading};
-use state_machine::Side;
+use appliance::pair::{Disk, Facts, Note};
+use storage_server::pair::Mark;
 
 use crate::drbd::{Drbd, Kernel};
-use crate::machine::Process;
+use crate::files::{Directory, Transient};
+use crate::programs::Command;
 use crate::world::{SECOND, World};
 
 pub(crate) const PAIR_ID: u32 = 1;
+
+/// What a thread belongs to.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Process {
+    /// The service that began after so many had ended.
+    Service(u64),
+    /// An operator's command in this boot.
+    Command(u64),
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Server {
@@ -17,22 +27,31 @@ pub(crate) struct Server {
     pub(crate) confirmed_fence: u64,
     /// That of its last report.
     pub(crate) problem: Option<String>,
-    pub(crate) is_exporting: bool,
-    pub(crate) is_bypassing: bool,
+    /// Its last report was that of a stall, long after its last trouble.
+    pub(crate) stalls_without_cause: bool,
+    /// When it last had a reason not to complete a write.
+    pub(crate) troubled_at: u64,
+    pub(crate) kept: Directory,
+    pub(crate) transient: Transient,
+    pub(crate) has_closing_script: bool,
+    pub(crate) is_port_closed: bool,
+    pub(crate) has_address: bool,
+    pub(crate) is_mounted: bool,
     pub(crate) is_mounted_past_drbd: bool,
-    pub(crate) maintenance: Maintenance,
-    pub(crate) maintained_until: u64,
-    /// Nodes reach the port.
-    pub(crate) is_reachable: bool,
-    /// What the process knows about that.
-    pub(crate) is_open: Option<bool>,
-    /// `None` while no process runs, and during a call of the member.
-    member: Option<Member>,
+    pub(crate) has_exports: bool,
+    /// Hosts can connect to those.
+    pub(crate) is_exporting: bool,
+    /// The service has the pool open.
+    pub(crate) is_pool_open: bool,
+    /// Since when the pool's own write waits.
+    pub(crate) probing_since: Option<u64>,
+    pub(crate) next_command: Option<Command>,
+    /// A repair has DRBD's device for itself.
+    pub(crate) is_repairing: bool,
+    boots: u64,
+    ended_services: u64,
     pub(crate) is_running: bool,
-    /// A call of the member is in progress, possibly that of a process that has ended.
-    is_busy: bool,
     pub(crate) must_leave: bool,
-    next_look: u64,
     pub(crate) starts_at: u64,
     pub(crate) off_until: u64,
     pub(crate) frozen_until: u64,
@@ -44,19 +63,36 @@ pub(crate) struct Server {
 }
 
 impl Server {
+    /// Those of DRBD, unless the server is giving it up.
     pub(crate) fn facts(&self) -> Facts {
-        let Self { is_exporting, is_open, is_bypassing, maintenance, .. } = *self;
-        let reading = if self.drbd.kernel.is_read { Reading::Readable } else { Reading::Unproven };
-        Facts { is_exporting, is_open, is_bypassing, maintenance, reading, ..self.drbd.facts() }
+        if self.transient.is_marked(Mark::Abandoning) { Facts::default() } else { self.drbd.facts() }
+    }
+
+    /// Nodes reach the port.
+    pub(crate) fn is_reachable(&self) -> bool {
+        self.has_address && !self.is_port_closed
+    }
+
+    pub(crate) fn command(&self) -> Process {
+        Process::Command(self.boots)
+    }
+
+    pub(crate) fn has_ended(&self, process: Process) -> bool {
+        match process {
+            Process::Service(ended_before) => self.ended_services > ended_before,
+            Process::Command(boot) => self.boots > boot,
+        }
     }
 
     pub(crate) fn unmount(&mut self) {
-        (self.is_exporting, self.is_mounted_past_drbd, self.drbd.kernel.is_shut_down) = (false, false, false);
+        self.is_mounted = false;
+        self.is_mounted_past_drbd = false;
+        self.drbd.kernel.is_shut_down = false;
     }
 
     /// Only the kernel knows that the primary's disk has failed.
     pub(crate) fn has_unnoted_failure(&self) -> bool {
-        let facts = self.drbd.facts();
+        let facts = self.facts();
         facts.is_primary && facts.disk == Disk::Failed && !self.note.is_behind
     }
 }
@@ -68,7 +104,11 @@ impl World {
 
     pub(crate) fn kill(&mut self, at: usize) {
         let server = &mut self.servers[at];
-        (server.member, server.is_open, server.is_running, server.must_leave) = (None, None, false, false);
+        server.ended_services += 1;
+        server.is_running = false;
+        server.must_leave = false;
+        server.is_pool_open = false;
+        server.stalls_without_cause = false;
         server.starts_at = self.now + self.rng.duration();
     }
 
@@ -78,8 +118,11 @@ impl World {
         let server = &mut self.servers[at];
         server.drbd.kernel = Kernel::default();
         server.unmount();
-        (server.is_bypassing, server.is_reachable) = (false, false);
-        (server.frozen_until, server.starts_at, server.maintained_until) = (0, 0, 0);
+        server.boots += 1;
+        server.transient = Transient::default();
+        (server.has_closing_script, server.is_port_closed, server.has_address) = (false, false, false);
+        (server.has_exports, server.is_exporting, server.is_repairing) = (false, false, false);
+        (server.frozen_until, server.starts_at, server.next_command) = (0, 0, None);
         server.off_until = server.off_until.max(self.now + SECOND + self.rng.duration());
         self.tell(format_args!("server {at} is off"));
         if self.servers[at].drbd.blocks.lose_power(&mut self.rng) {
@@ -87,61 +130,36 @@ impl World {
         }
     }
 
-    /// Time passes during a call of the member, so this function is entered again for the other server.
-    pub(crate) fn step_server(&mut self, at: usize) {
-        if !self.is_awake(at) || self.servers[at].is_busy {
-            return;
+    /// What the server does beside its threads. Returns the service if that begins now.
+    pub(crate) fn step_server(&mut self, at: usize) -> Option<Process> {
+        if !self.is_awake(at) {
+            return None;
         }
+        let holds_writes = self.holds_writes(at);
         let server = &mut self.servers[at];
+        let is_probing = server.is_pool_open && holds_writes;
+        server.probing_since = if is_probing { server.probing_since.or(Some(self.now)) } else { None };
         if self.rng.one_in(30 * SECOND) {
             server.drbd.blocks.flush();
         }
-        if self.now >= server.maintained_until {
-            server.maintenance = Maintenance::Off;
+        // DRBD's handler, which takes a while.
+        if server.drbd.kernel.is_fenced
+            && server.has_closing_script
+            && server.has_address
+            && self.rng.one_in(SECOND)
+        {
+            server.is_port_closed = true;
+            server.has_address = false;
+            server.transient.set_mark(Mark::Closed, true);
         }
-        if !server.is_running && self.now >= server.starts_at {
-            server.member = Some(Member::new(PAIR_ID, Side::BOTH[at], server.note.clone()));
-            (server.is_running, server.next_look) = (true, 0);
+        if server.is_running {
+            return None;
         }
-        let Some(mut member) = server.member.take() else { return self.refuse_calls(at) };
-        server.is_busy = true;
-        if server.must_leave {
-            self.leave(at, member);
-        } else {
-            self.follow(at, &mut member);
-            self.servers[at].member = self.servers[at].is_running.then_some(member);
+        if self.now < server.starts_at {
+            self.refuse_calls(at);
+            return None;
         }
-        self.servers[at].is_busy = false;
-    }
-
-    fn follow(&mut self, at: usize, member: &mut Member) {
-        let mut call = self.take_call(at);
-        while call.is_some() || self.now >= self.servers[at].next_look {
-            let order = call.as_ref().and_then(|call| call.order.as_ref());
-            let report = member.follow(&mut Process { world: self, at }, order);
-            if !self.servers[at].is_running {
-                return;
-            }
-            self.servers[at].next_look = self.now + if report.problem.is_some() { SECOND } else { 1 };
-            if member.needs_reading(&report.facts) && self.rng.one_in(3 * SECOND) {
-                self.servers[at].drbd.kernel.is_read = true;
-            }
-            self.servers[at].problem.clone_from(&report.problem);
-            if let Some(call) = call {
-                self.answer(&call, Some(report));
-            }
-            call = self.take_call(at);
-        }
-    }
-
-    fn leave(&mut self, at: usize, mut member: Member) {
-        let left = member.leave(&mut Process { world: self, at });
-        self.tell(format_args!("server {at} has left: {left:?}"));
-        if self.servers[at].is_running {
-            self.kill(at);
-            if self.rng.one_in(2) {
-                self.cut_power(at);
-            }
-        }
+        server.is_running = true;
+        Some(Process::Service(server.ended_services))
     }
 }

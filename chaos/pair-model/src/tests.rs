@@ -1,13 +1,20 @@
 //! Where DRBD 8.4 does not do what one would expect, the model does the same. Each test names the function of Linux 6.12.
 
 mod seeds;
+mod stories;
 
-use appliance::pair::{Action, Disk, Link};
+use std::io;
+use std::sync::{Arc, mpsc};
+
+use appliance::pair::{Disk, Link};
+use state_machine::Incarnation;
+use storage_server::pair::DrbdDriver;
 
 use crate::blocks::BLOCKS;
 use crate::drbd::Kernel;
 use crate::generations::Generations;
-use crate::machine::Process;
+use crate::machine::Machine;
+use crate::run::Run;
 use crate::world::{SECOND, World};
 use crate::writes::{Stage, Write};
 
@@ -19,15 +26,23 @@ fn mirrored() -> (World, usize, usize) {
     let (mut world, _) = seeds::world(1);
     (world.faults_end_at, world.node.idle_until) = (0, u64::MAX);
     world.servers.iter_mut().for_each(|server| server.drbd.blocks.has_cache = true);
-    while !(world.is_mirrored() && world.is_node_quiet()) {
-        world.tick();
+    let mut run = Run::new(world);
+    while !(run.world().is_mirrored() && run.world().is_node_quiet()) {
+        run.tick();
     }
+    let mut world = stop(run);
     for at in 0..2 {
         world.kill(at);
         world.servers[at].starts_at = u64::MAX;
     }
     let primary = world.record.unwrap().primary as usize;
     (world, primary, 1 - primary)
+}
+
+fn stop(run: Run) -> World {
+    let world = run.world.clone();
+    drop(run);
+    Arc::into_inner(world).unwrap().into_inner()
 }
 
 /// Returns when the write is on both disks, and the primary's has the flush.
@@ -43,9 +58,22 @@ fn finish(world: &mut World, at: usize) -> Option<Write> {
     (0..100 * SECOND).find_map(|_| world.step_write(at))
 }
 
-fn perform(world: &mut World, at: usize, action: Action) -> bool {
-    world.servers[at].is_running = true;
-    Process { world, at }.perform(action).is_ok()
+/// Runs a command on the server, while time passes.
+fn on<T: Send + 'static>(world: World, at: usize, work: fn(&Machine) -> T) -> (World, T) {
+    let (sender, result) = mpsc::channel();
+    let process = world.servers[at].command();
+    let mut run = Run::new(world);
+    run.start(at, process, move |machine| sender.send(work(&machine)).unwrap());
+    loop {
+        run.tick();
+        if let Ok(result) = result.try_recv() {
+            return (stop(run), result);
+        }
+    }
+}
+
+fn drbdsetup(machine: &Machine, line: &str) -> io::Result<()> {
+    machine.setup(&Vec::from_iter(line.split(' ')))
 }
 
 /// The standby reboots, and both servers wait for a connection.
@@ -53,7 +81,7 @@ fn reboot(world: &mut World, primary: usize, standby: usize) {
     world.wire.is_established = false;
     world.servers[primary].drbd.lose_link(Link::Waiting, &mut world.rng);
     let drbd = &mut world.servers[standby].drbd;
-    drbd.attach(&mut world.rng);
+    drbd.attach(Incarnation(world.rng.number()));
     drbd.kernel.link = Link::Waiting;
 }
 
@@ -81,7 +109,8 @@ fn a_flush_that_ends_during_a_suspension_is_never_released_and_freezes_a_connect
     assert!(finish(&mut world, primary).is_none());
     world.servers[primary].drbd.resume(&mut world.rng);
     assert!(finish(&mut world, primary).is_none());
-    assert_eq!(world.servers[primary].facts().has_stuck_request, Some(true));
+    let (mut world, listing) = on(world, primary, Machine::oldest_requests);
+    assert!(listing.unwrap().contains("local: suspended completed"));
     reboot(&mut world, primary, standby);
     world.shake_hands();
     assert_eq!(world.violation.unwrap().invariant, "freeze");
@@ -133,13 +162,26 @@ fn a_hung_disk_delays_a_disconnection_and_must_not_be_detached() {
     let (mut world, _, standby) = mirrored();
     let until = world.now + 60 * SECOND;
     world.servers[standby].disk_hung_until = until;
-    assert!(perform(&mut world, standby, Action::Disconnect) && world.now >= until);
+    let (world, result) = on(world, standby, |machine| drbdsetup(machine, "disconnect own peer --force"));
+    assert!(result.is_ok() && world.now >= until);
 
     let (mut world, primary, _) = mirrored();
     write_until_flush(&mut world, primary);
     world.servers[primary].disk_hung_until = u64::MAX;
-    assert!(!perform(&mut world, primary, Action::Abandon) && world.violation.is_none());
-    Process { world: &mut world, at: primary }.down();
+    // The server starts as one that is deposed.
+    let server = &mut world.servers[primary];
+    let pair = server.note.pair.as_mut().unwrap();
+    pair.primary = pair.primary.other();
+    server.note.fence += 1;
+    server.starts_at = 0;
+    let mut run = Run::new(world);
+    (0..60 * SECOND).for_each(|_| run.tick());
+    let mut world = stop(run);
+    assert!(world.servers[primary].problem.as_ref().unwrap().contains("does not complete its requests"));
+    assert!(world.violation.is_none());
+    world.kill(primary);
+    world.servers[primary].starts_at = u64::MAX;
+    let (world, _) = on(world, primary, |machine| drbdsetup(machine, "detach 4420 --force"));
     assert_eq!(world.violation.unwrap().invariant, "panic");
 }
 

@@ -1,25 +1,24 @@
-//! One seed: all simulated parts, and the course of a run.
+//! One seed: all simulated parts.
 
 use std::fmt;
+use std::time::Duration;
 
 use appliance::pair::Note;
 use state_machine::{ClusterId, Pair, PairPhase, Side};
 
 use crate::bare_arbiter::BareArbiter;
-use crate::cluster::{Cluster, Output};
+use crate::cluster::{Cluster, Output, duration_of};
 use crate::faults::{Pace, Profile};
+use crate::files::{self, Directory};
 use crate::link::Wire;
 use crate::network::Network;
 use crate::node::Node;
 use crate::rng::Rng;
 use crate::server::{PAIR_ID, Server};
+use crate::verification::Verifications;
 
 /// In ticks. A member looks at its kernel once in a tick.
 pub(crate) const SECOND: u64 = 10;
-/// Longer than any fault lasts, and than any message is delayed.
-const RECOVERY_LIMIT: u64 = 400 * SECOND;
-/// How long an operator watches a pair that does not recover.
-const PATIENCE: u64 = 130 * SECOND;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
@@ -30,9 +29,12 @@ pub struct Violation {
 #[derive(Debug)]
 pub(crate) struct World {
     pub(crate) now: u64,
+    /// How far the time of day has jumped ahead.
+    pub(crate) skipped: Duration,
     pub(crate) rng: Rng,
     pub(crate) profile: Profile,
     pub(crate) servers: [Server; 2],
+    pub(crate) in_pool: Directory,
     pub(crate) wire: Wire,
     pub(crate) network: Network,
     pub(crate) cluster: Box<dyn Cluster>,
@@ -48,8 +50,9 @@ pub(crate) struct World {
     pub(crate) node: Node,
     pub(crate) faults_end_at: u64,
     pub(crate) burst_until: u64,
-    /// A verification has found a bad block that is not repaired yet.
+    /// DRBD's verification has found a bad block that is not repaired yet.
     pub(crate) is_damaged: bool,
+    pub(crate) verifications: Verifications,
     /// The record of the last forced promotion.
     pub(crate) forced: Option<Pair>,
     /// The server that an operator asks to force, and the record's epoch then.
@@ -64,14 +67,22 @@ impl World {
     pub(crate) fn new(cluster: Box<dyn Cluster>, seed: u64, pace: Pace) -> Self {
         let mut rng = Rng(Rng(seed).number());
         let mut servers = <[Server; 2]>::default();
-        servers.iter_mut().for_each(|server| server.drbd.blocks.has_cache = rng.one_in(2));
+        for server in &mut servers {
+            server.drbd.blocks.has_cache = rng.one_in(2);
+            server.kept = files::set_up();
+        }
+        let has_bad_block = !rng.one_in(3);
+        servers[0].drbd.blocks.has_bad_block = has_bad_block;
+        let verifications = Verifications::new(has_bad_block);
         let founder = rng.pick(&Side::BOTH);
         servers[founder as usize].note = Note::of_founder(PAIR_ID, founder);
         Self {
             now: 0,
+            skipped: Duration::ZERO,
             profile: Profile::draw(&mut rng, pace),
             rng,
             servers,
+            in_pool: Directory::new(),
             wire: Wire::default(),
             network: Network::default(),
             cluster,
@@ -85,6 +96,7 @@ impl World {
             faults_end_at: u64::MAX,
             burst_until: 0,
             is_damaged: false,
+            verifications,
             forced: None,
             forcing: None,
             overruled: None,
@@ -93,16 +105,7 @@ impl World {
         }
     }
 
-    /// Plays faults for as long as the cluster does, and then the recovery.
-    pub(crate) fn play(&mut self) {
-        while self.has_cluster_faults && !self.is_over() {
-            self.tick();
-        }
-        self.end_faults();
-        self.recover();
-        self.has_recovered = true;
-    }
-
+    /// All but the servers' programs.
     pub(crate) fn tick(&mut self) {
         self.now += 1;
         self.step_faults();
@@ -111,35 +114,11 @@ impl World {
         self.step_node();
         self.check_standby();
         self.exchange();
-        let first = self.rng.index(2);
-        self.step_server(first);
-        self.step_server(1 - first);
+        self.check_takeover();
     }
 
-    fn recover(&mut self) {
-        let (mut deadline, mut attends_at) = (self.now + RECOVERY_LIMIT, self.now + PATIENCE);
-        let mut may_force = true;
-        while !self.is_over() {
-            self.tick();
-            if self.node.acknowledged_at > self.faults_end_at && self.is_mirrored() {
-                self.node.idle_until = u64::MAX;
-                if self.is_node_quiet() {
-                    return self.check_disks();
-                }
-            } else if self.now >= attends_at {
-                attends_at = self.now + PATIENCE / 2;
-                if let (Some(at), true) = (self.attend(), may_force) {
-                    self.power_off(1 - at);
-                    self.begin_force(at);
-                    self.count("waited for an operator");
-                    (may_force, deadline) = (false, self.now + RECOVERY_LIMIT);
-                }
-            }
-            if self.now >= deadline {
-                let servers = self.servers.each_ref().map(|server| (server.facts(), &server.note));
-                self.violate("liveness", format!("no recovery from {:?} with {servers:?}", self.record));
-            }
-        }
+    pub(crate) fn since_1970(&self) -> Duration {
+        duration_of(self.now) + self.skipped
     }
 
     pub(crate) fn is_mirrored(&self) -> bool {

@@ -7,7 +7,7 @@ use crate::world::World;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// DRBD accepts no request while I/O is suspended.
+    /// DRBD accepts no request while I/O is suspended, and none for what its verification compares.
     Queued,
     /// The local disk has the request.
     Writing,
@@ -23,6 +23,8 @@ pub(crate) struct Write {
     pub(crate) block: usize,
     pub(crate) number: u32,
     pub(crate) stage: Stage,
+    /// When DRBD got the write, or its flush.
+    pub(crate) since: u64,
     pub(crate) is_local: bool,
     pub(crate) is_remote: bool,
 }
@@ -38,14 +40,27 @@ impl World {
         self.now < self.servers[at].disk_hung_until && self.servers[at].drbd.has_disk()
     }
 
+    /// Whether a write that begins now would have to wait.
+    pub(crate) fn holds_writes(&self, at: usize) -> bool {
+        let drbd = &self.servers[at].drbd;
+        let has_hung_disk = self.is_disk_hung(at) || drbd.kernel.link.is_up() && self.is_disk_hung(1 - at);
+        drbd.is_suspended() || has_hung_disk || self.is_unaware(at) || self.is_comparing(at)
+    }
+
     pub(crate) fn submit(&mut self, at: usize, block: usize, number: u32) {
         let drbd = &mut self.servers[at].drbd;
         if drbd.has_disk() {
             let evicted = (1 << self.rng.index(BLOCKS)) & !drbd.kernel.transfer_log;
             drbd.metadata.activity_log = drbd.metadata.activity_log & !evicted | 1 << block;
         }
-        drbd.kernel.write =
-            Some(Write { block, number, stage: Stage::Queued, is_local: false, is_remote: false });
+        drbd.kernel.write = Some(Write {
+            block,
+            number,
+            stage: Stage::Queued,
+            since: self.now,
+            is_local: false,
+            is_remote: false,
+        });
     }
 
     /// Whether the disk's flush ends in this tick.
@@ -62,10 +77,10 @@ impl World {
             self.servers[at].drbd.kernel.owes_flush = false;
             self.servers[at].drbd.blocks.flush();
         }
-        let is_hung = self.is_disk_hung(at);
-        let kernel = &mut self.servers[at].drbd.kernel;
-        kernel.hung_ticks = if is_hung { kernel.hung_ticks + 1 } else { 0 };
-        let write = kernel.write?;
+        let write = self.servers[at].drbd.kernel.write?;
+        if write.stage == Stage::Queued && self.is_comparing(at) {
+            return None;
+        }
         if write.stage == Stage::Flushing { self.step_flush(at, write) } else { self.step_data(at, write) }
     }
 
@@ -90,6 +105,7 @@ impl World {
         if is_working && peer.has_disk() && !is_hung[1] && !write.is_remote && !self.rng.one_in(4) {
             peer.blocks.write(write.block, write.number);
             own.kernel.transfer_log |= bit;
+            own.kernel.sent_kib += 4;
             write.is_remote = true;
         }
         if !has_peer && own.has_disk() {
@@ -102,6 +118,7 @@ impl World {
         let is_complete = is_written && !(own.blocks.has_cache && own.has_disk());
         if is_written {
             write.stage = Stage::Flushing;
+            write.since = self.now;
         }
         own.kernel.write = (!is_complete).then_some(write);
         is_complete.then_some(write)
@@ -119,6 +136,7 @@ impl World {
             return Some(write);
         }
         drbd.kernel.has_stuck_flush = true;
+        drbd.kernel.stuck_since = write.since;
         self.count("flush stuck");
         None
     }

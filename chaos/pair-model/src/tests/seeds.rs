@@ -1,4 +1,4 @@
-//! A few hours of the servers under a bare arbiter, which take a second. `chaos sim --appliance pair` has the shipped controllers.
+//! A few hours of the servers under a bare arbiter. `chaos sim --appliance pair` has the shipped controllers.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -9,7 +9,10 @@ use crate::bare_arbiter::BareArbiter;
 use crate::cluster::{CONSEQUENCES, Cluster, Input, Output};
 use crate::faults::{FAULTS, Pace};
 use crate::rng::Rng;
+use crate::run::Run;
 use crate::world::{SECOND, World};
+
+const FAULTS_END_AT: u64 = 300 * SECOND;
 
 /// Has five minutes of faults, and loses its ledger about twice in them.
 #[derive(Debug)]
@@ -28,7 +31,7 @@ fn arbiter(number: usize, now: u64) -> BareArbiter {
 impl Cluster for BareCluster {
     fn pass_tick(&mut self, mut output: Output) -> Input {
         self.now += 1;
-        let has_faults = self.now < 300 * SECOND;
+        let has_faults = self.now < FAULTS_END_AT;
         if has_faults && self.now > 30 * SECOND && self.rng.one_in(150 * SECOND) {
             self.lost_ledgers += 1;
             self.arbiter = arbiter(self.lost_ledgers, self.now);
@@ -41,16 +44,28 @@ impl Cluster for BareCluster {
 }
 
 pub(super) fn world(seed: u64) -> (World, Receiver<String>) {
+    world_from(seed, 0)
+}
+
+/// Without a fault.
+pub(super) fn calm_world() -> (World, Receiver<String>) {
+    let (mut world, story) = world_from(1, FAULTS_END_AT);
+    world.end_faults();
+    (world, story)
+}
+
+fn world_from(seed: u64, now: u64) -> (World, Receiver<String>) {
     let (events, story) = channel();
-    let cluster = BareCluster { arbiter: arbiter(0, 0), lost_ledgers: 0, now: 0, rng: Rng(seed), events };
+    let cluster = BareCluster { arbiter: arbiter(0, 0), lost_ledgers: 0, now, rng: Rng(seed), events };
     (World::new(Box::new(cluster), seed, Pace::Busy), story)
 }
 
 fn story(seed: u64) -> Vec<String> {
-    let (mut world, story) = world(seed);
-    world.play();
+    let (world, story) = world(seed);
+    let mut run = Run::new(world);
+    run.play();
     let story = Vec::from_iter(story.try_iter());
-    assert_eq!(world.violation, None, "seed {seed}:\n{}", story.join("\n"));
+    assert_eq!(run.world().violation, None, "seed {seed}:\n{}", story.join("\n"));
     story
 }
 

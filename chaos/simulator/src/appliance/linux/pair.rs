@@ -1,4 +1,4 @@
-//! A mirrored pair: the shipped controllers decide, and the shipped members act on the model of DRBD (`chaos/pair-model`).
+//! A mirrored pair: the shipped controllers decide, and the servers' shipped code acts on the model of DRBD (`chaos/pair-model`).
 //!
 //! That model judges the copies by blocks of its own. The pool's files exist once. They follow the server that exports, and lose
 //! what a power cut would when they move. They cannot be written while DRBD holds writes back. A failed disk or a
