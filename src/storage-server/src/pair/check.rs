@@ -9,17 +9,18 @@ use std::time::{Duration, Instant};
 use appliance::Remedy;
 use appliance::pair::messages::link_name;
 
-use super::address::check_arping;
-use super::cache::{self, CACHE_REMEDY};
 use super::config::PairConfig;
 use super::files::{Mark, PairFiles};
+use super::linux::address::check_arping;
+use super::linux::cache::{self, CACHE_REMEDY};
+use super::linux::readiness;
 use super::linux::{check_kernel, listing_of_requests, refuse_stuck};
 use super::server::{Files, Server};
-use super::{readiness, tool};
 use crate::check::{Outcome, ok, warning};
 use crate::config::ServerConfig;
 use crate::nvmet::Nvmet;
 use crate::platform::Platform;
+use crate::tool::tool;
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(200);

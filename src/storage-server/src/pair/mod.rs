@@ -11,22 +11,16 @@
 //! - `worker`, `service`: the member's thread; the process and its protocol
 //! - `verify`, `maintenance`, `growth`, `check`: the operator's commands
 
-mod address;
 mod background;
-mod cache;
 pub(crate) mod check;
 mod config;
-mod disk;
 mod drbd;
 mod files;
 pub(crate) mod growth;
 mod linux;
 mod machine;
 pub mod maintenance;
-mod metadata;
-mod mount;
 mod parts;
-mod readiness;
 mod reading;
 mod requests;
 mod server;
@@ -37,17 +31,16 @@ mod worker;
 mod writing;
 
 use crate::error::PoolError;
-use crate::tool::tool;
-pub use address::check_arping;
-pub use cache::{CACHE_REMEDY, volatile_cache};
 pub use check::{await_start, can_authenticate};
 pub use config::{PairConfig, is_of_one_host};
-pub use disk::{file_system_bytes, file_system_on};
 pub use drbd::{DISK_OPTIONS, LINK_OPTIONS};
 pub use files::{Item, METADATA_ON_DISK, Mark, NOTE, PairFiles, REFUSES_CACHE};
+pub use linux::address::check_arping;
+pub use linux::cache::{CACHE_REMEDY, volatile_cache};
+pub use linux::disk::{file_system_bytes, file_system_on};
+pub use linux::metadata::{bytes_before_metadata, check_directory_for_metadata};
 pub(crate) use linux::refuse_stuck;
 pub use linux::{check_kernel, mirrored_bytes};
-pub use metadata::{bytes_before_metadata, check_directory_for_metadata};
 pub use reading::check_readable;
 pub use server::{Blocks, DrbdDriver, Files, LocalDisk, Mount, Network, PoolService, Server};
 pub use service::{relay, run};

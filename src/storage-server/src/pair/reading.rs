@@ -11,7 +11,7 @@ use tasks::{block_for, now};
 use tokio::time::Instant;
 
 use super::background::Job;
-use super::disk::{self, BLOCK_BYTES};
+use super::linux::disk::{self, BLOCK_BYTES};
 use super::server::Server;
 use crate::durable::at;
 

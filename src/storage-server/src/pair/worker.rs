@@ -10,7 +10,7 @@ use tasks::now;
 use tokio::sync::oneshot;
 
 use super::background::POLL;
-use super::cache::CACHE_REMEDY;
+use super::linux::cache::CACHE_REMEDY;
 use super::machine::ThisMachine;
 use super::server::{PoolService, Server};
 use super::verify::Mailbox;

@@ -5,13 +5,12 @@
 //!
 //! - `compare`: which blocks differ
 //! - `servers`, `reader`, `mail`: both copies; this server's; the way to the other server's
-//! - `journal`, `owners`, `report`: what is kept in the pool; the files of a block; both in words
+//! - `journal`, `report`: what is kept in the pool; the same in words
 //! - `repair`: the operator's choice
 
 mod compare;
 mod journal;
 mod mail;
-pub(super) mod owners;
 mod reader;
 mod repair;
 mod report;

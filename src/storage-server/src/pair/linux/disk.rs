@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{OFlags, major, minor};
 use uuid::Uuid;
 
-use super::config::PairConfig;
-use super::files::{METADATA, PairFiles};
-use super::tool;
 use crate::durable::{at, if_there};
+use crate::pair::config::PairConfig;
+use crate::pair::files::{METADATA, PairFiles};
+use crate::tool::tool;
 
 /// A multiple of each disk's sector.
-pub(super) const BLOCK_BYTES: usize = 4096;
+pub(in crate::pair) const BLOCK_BYTES: usize = 4096;
 /// The places of `sb_blocksize`, `sb_dblocks` and `sb_uuid` in XFS's superblock.
 const BLOCK_SIZE_AT: usize = 4;
 const BLOCKS_AT: usize = 8;
@@ -41,7 +41,7 @@ pub(super) fn size_of(disk: &Path) -> io::Result<u64> {
 }
 
 /// Reads whole blocks past the page cache, which knows nothing of DRBD's writes.
-pub(super) fn read(disk: &Path, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
+pub(in crate::pair) fn read(disk: &Path, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
     let mut buffer = vec![0; bytes + BLOCK_BYTES];
     let start = buffer.as_ptr().align_offset(BLOCK_BYTES);
     let file = File::options().read(true).custom_flags(OFlags::DIRECT.bits().cast_signed()).open(disk);

@@ -6,15 +6,15 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use super::BlockOwner;
 use crate::durable::names;
 use crate::extents::{PIECE_EXTENTS, Place, spans};
+use crate::pair::BlockOwner;
 
 /// A block of a golden image is in each of its clones.
 const MAX_OWNERS: usize = 16;
 
 /// By each block's first byte. Ends early if `go_on` fails, as an open file keeps the pool mounted.
-pub(in crate::pair) fn find(
+pub(super) fn find(
     pool: &Path,
     blocks: &[u64],
     go_on: impl Fn() -> io::Result<()>,

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::disk::{self, BLOCK_BYTES, with_loop_device};
-use super::files::{METADATA, METADATA_ON_DISK, PairFiles};
 use crate::config::ServerConfig;
 use crate::durable::{self, at, if_there};
 use crate::file_system::FileSystem;
+use crate::pair::files::{METADATA, METADATA_ON_DISK, PairFiles};
 use crate::tool::{tool, tool_within};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -51,7 +51,7 @@ pub fn check_directory_for_metadata(config: &ServerConfig) -> io::Result<()> {
     }
 }
 
-pub(super) struct Metadata<'a> {
+pub(in crate::pair) struct Metadata<'a> {
     pub(super) disk: &'a Path,
     pub(super) files: &'a PairFiles,
     pub(super) minor: u16,
@@ -63,7 +63,7 @@ impl Metadata<'_> {
     }
 
     /// What this server's disk has for the pool.
-    pub(super) fn usable_bytes(&self) -> io::Result<u64> {
+    pub(in crate::pair) fn usable_bytes(&self) -> io::Result<u64> {
         let bytes = disk::size_of(self.disk)?;
         Ok(if self.is_on_disk()? { bytes_before_metadata(bytes) } else { bytes })
     }
@@ -123,7 +123,7 @@ impl Metadata<'_> {
     }
 
     /// Follows a disk that was enlarged while DRBD has it.
-    pub(super) fn fit(&self) -> io::Result<()> {
+    pub(in crate::pair) fn fit(&self) -> io::Result<()> {
         let (path, bytes) = (self.files.kept(METADATA), disk::size_of(self.disk)?);
         if !self.is_on_disk()? {
             let devices = if self.fill(&path)? { disk::loop_devices_of(&path)? } else { String::new() };

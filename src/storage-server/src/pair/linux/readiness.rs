@@ -7,13 +7,13 @@ use std::path::Path;
 use rustix::fs::Access;
 use rustix::io::Errno;
 
-use super::check::can_authenticate;
-use super::config::PairConfig;
 use super::disk;
-use super::files::{NOTE, PairFiles};
 use crate::check::kernel_version;
 use crate::config::ServerConfig;
 use crate::firewall;
+use crate::pair::check::can_authenticate;
+use crate::pair::config::PairConfig;
+use crate::pair::files::{NOTE, PairFiles};
 
 /// The place of `sb_features_incompat` in XFS's superblock.
 const FEATURES_AT: usize = 216;
@@ -25,7 +25,7 @@ const FEATURES: [(u64, &str, (u32, u32)); 4] = [
     (1 << 8, "metadir", (6, 13)),
 ];
 
-pub(super) fn obstacle(config: &ServerConfig, pair: &PairConfig) -> Option<String> {
+pub(in crate::pair) fn obstacle(config: &ServerConfig, pair: &PairConfig) -> Option<String> {
     let (port, interface, note) = (config.listen.port(), &pair.interface, PairFiles::of(config).kept(NOTE));
     let has_target =
         Path::new("/sys/module/nvmet_tcp").exists() && Path::new("/sys/kernel/config/nvmet").exists();

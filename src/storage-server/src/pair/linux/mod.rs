@@ -1,4 +1,16 @@
 //! What a server of a pair asks of its machine, done with Linux's files, calls and tools. Only tests in QEMU run this.
+//!
+//! - `disk`, `cache`, `metadata`: the disk below DRBD; whether it has a volatile cache; DRBD's metadata
+//! - `address`, `mount`, `owners`: the floating address; the file system; the files of a block
+//! - `readiness`: whether the standby could serve
+
+pub(super) mod address;
+pub(super) mod cache;
+pub(super) mod disk;
+pub(super) mod metadata;
+mod mount;
+mod owners;
+pub(super) mod readiness;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -13,24 +25,24 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 use tokio::time::Instant;
 
-use super::address::FloatingAddress;
-use super::config::PairConfig;
-use super::drbd::{STATUS, device_of};
-use super::files::{METADATA, Mark, PairFiles, RUNTIME_DIRECTORY};
-use super::metadata::Metadata;
-use super::server::{Blocks, DrbdDriver, LocalDisk, Mount, Network, PoolService, Server};
-use super::verify::{BlockOwner, owners};
-use super::{cache, disk, mount, readiness, requests};
 use crate::config::ServerConfig;
 use crate::durable::{self, at, if_there};
 use crate::file_system::{is_mount_point, is_shut_down};
 use crate::nvmet::Nvmet;
 use crate::owner::Owner;
+use crate::pair::config::PairConfig;
+use crate::pair::drbd::{STATUS, device_of};
+use crate::pair::files::{METADATA, Mark, PairFiles, RUNTIME_DIRECTORY};
+use crate::pair::requests;
+use crate::pair::server::{Blocks, DrbdDriver, LocalDisk, Mount, Network, PoolService, Server};
+use crate::pair::verify::BlockOwner;
 use crate::platform::Platform;
 use crate::pool::Pool;
 use crate::tool::{tool, tool_within};
 use crate::witness::Witness;
 use crate::{admission, firewall};
+use address::FloatingAddress;
+use metadata::Metadata;
 
 /// `deploy/server/drbd-handler`.
 const HANDLER: &str = "/usr/lib/rds-csi/drbd-handler";

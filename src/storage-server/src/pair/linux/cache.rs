@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{major, minor};
 
-use super::files::{PairFiles, REFUSES_CACHE};
 use crate::durable::{at, names};
+use crate::pair::files::{PairFiles, REFUSES_CACHE};
 
 pub const CACHE_REMEDY: &str = "a pair needs a disk with power-loss protection that says `write through`, or a SATA disk whose \
     cache `hdparm -W0` switches off at each boot (docs/pair.md, Disks)";
@@ -34,7 +34,7 @@ pub(super) fn has_come_on(disk: &Path, files: &PairFiles) -> bool {
 }
 
 /// Fails if set-up has accepted the disk without a cache, and it has one now.
-pub(super) fn check(disk: &Path, files: &PairFiles) -> io::Result<()> {
+pub(in crate::pair) fn check(disk: &Path, files: &PairFiles) -> io::Result<()> {
     match volatile_cache(disk) {
         Some(why) if files.kept(REFUSES_CACHE).try_exists()? => {
             Err(io::Error::other(format!("pair.disk: is not used, because {why}; {CACHE_REMEDY}")))

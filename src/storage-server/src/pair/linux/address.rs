@@ -5,7 +5,7 @@ use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::thread;
 
-use super::config::PairConfig;
+use crate::pair::config::PairConfig;
 use crate::tool::{ask_tool, tool};
 
 /// `help` is the output of `arping -h`. Debian's package `arping` has a program of that name whose flags mean other things than

@@ -10,9 +10,9 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
 use rustix::process::{Pid, Signal, getpid, kill_process};
 
-use super::files::PairFiles;
 use crate::durable::at;
 use crate::file_system::is_mount_point;
+use crate::pair::files::PairFiles;
 
 /// How long the kernel's target and killed processes may take to close their files.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
