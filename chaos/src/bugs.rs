@@ -99,6 +99,7 @@ fn faults(bug: Bug) -> &'static [&'static str] {
         | Bug::ResyncTrusted
         | Bug::CacheTrusted
         | Bug::StuckFlushIgnored
+        | Bug::TakeoverDuringVerification
         | Bug::UndoAfterRestore
         | Bug::ComparisonDuringRestore
         | Bug::GuardTakesOldest
@@ -126,8 +127,14 @@ const OF_LINUX: [Bug; 11] = [
 ];
 
 /// The bugs of a mirrored pair.
-const OF_PAIR: [Bug; 5] =
-    [Bug::StalePromotion, Bug::LatePermission, Bug::ResyncTrusted, Bug::CacheTrusted, Bug::StuckFlushIgnored];
+const OF_PAIR: [Bug; 6] = [
+    Bug::StalePromotion,
+    Bug::LatePermission,
+    Bug::ResyncTrusted,
+    Bug::CacheTrusted,
+    Bug::StuckFlushIgnored,
+    Bug::TakeoverDuringVerification,
+];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Finder {

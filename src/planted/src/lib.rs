@@ -71,6 +71,8 @@ pub enum Bug {
     CacheTrusted,
     /// The primary of a pair connects to the standby while a flush is stuck.
     StuckFlushIgnored,
+    /// A pair's copies are verified by DRBD, which holds back writes, so that a slow disk causes a takeover.
+    TakeoverDuringVerification,
     /// A restored ledger undoes a creation that its backup had caught, and the server removes that volume.
     UndoAfterRestore,
     /// The leader compares a server with a ledger that is being restored, and ends the exports that it lacks.
@@ -120,6 +122,7 @@ pub const BUGS: &[Bug] = &[
     Bug::ResyncTrusted,
     Bug::CacheTrusted,
     Bug::StuckFlushIgnored,
+    Bug::TakeoverDuringVerification,
     Bug::UndoAfterRestore,
     Bug::ComparisonDuringRestore,
     Bug::GuardTakesOldest,
@@ -166,6 +169,7 @@ impl Bug {
             Self::ResyncTrusted => "resync-trusted",
             Self::CacheTrusted => "cache-trusted",
             Self::StuckFlushIgnored => "stuck-flush-ignored",
+            Self::TakeoverDuringVerification => "takeover-during-verification",
             Self::UndoAfterRestore => "undo-after-restore",
             Self::ComparisonDuringRestore => "comparison-during-restore",
             Self::GuardTakesOldest => "guard-takes-oldest",

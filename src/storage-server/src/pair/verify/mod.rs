@@ -20,6 +20,7 @@ use std::io;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use appliance::pair::Verification;
+use planted::Bug;
 use tasks::now;
 
 use super::files::{Item, Mark, PairFiles, VERIFYING};
@@ -72,6 +73,9 @@ fn run(server: &Server, start: Option<u64>) -> io::Result<Option<String>> {
     let mut journal = directory.as_ref().map(Directory::read).transpose()?.unwrap_or_default();
     journal.position = start.or(journal.position);
     servers.check()?;
+    if planted::is(Bug::TakeoverDuringVerification) {
+        server.drbd.driver.setup(&["verify", &server.config.listen.port().to_string(), "--start=0"])?;
+    }
     let size_bytes = server.drbd.driver.mirrored_bytes().ok_or_else(|| interrupted("DRBD has no disk"))?;
     compare_rest(&mut servers, &mut journal, directory.as_ref(), size_bytes)?;
     if let Some(directory) = &directory {
