@@ -9,8 +9,8 @@ use storage_server::Pool;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-use super::cluster::{CALL_LIMIT, LEADER_LIMIT, NODE, VOLUME_BYTES};
-use super::samples::Samples;
+use super::frame::cluster::{CALL_LIMIT, LEADER_LIMIT, NODE, VOLUME_BYTES};
+use super::frame::samples::Samples;
 use crate::dev::requests::{self, Context, with_timeout};
 use crate::dev::{Appliance, Cluster};
 
@@ -67,7 +67,7 @@ pub(super) async fn measure(arguments: &AppliancesArguments) -> anyhow::Result<(
             ));
             rows.push((
                 "disk: append 4 KiB and fdatasync".to_owned(),
-                super::disk::fdatasync(cluster.directory())?,
+                super::frame::machine::fdatasync(cluster.directory())?,
             ));
         }
     }

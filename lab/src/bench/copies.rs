@@ -16,7 +16,7 @@ use state_machine::{AppliancePath, ByteSize, CopySource, Nqn, SnapshotId, Volume
 use storage_server::{Change, Pool, Purpose, ServerConfig};
 use tempfile::TempDir;
 
-use super::samples::Samples;
+use super::frame::samples::Samples;
 
 pub(super) const BLOCK_BYTES: usize = 4096;
 pub(super) const FILL_BYTES: usize = 8 << 20;

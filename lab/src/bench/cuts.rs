@@ -10,9 +10,9 @@ use state_machine::CopySource;
 use tokio::task::block_in_place;
 use tokio::time::sleep;
 
+use super::frame::pool::{TemporaryPool, new_snapshot_spec};
+use super::frame::samples::Samples;
 use super::pools::compare;
-use super::samples::Samples;
-use super::temporary_pool::{TemporaryPool, new_snapshot_spec};
 
 const RESERVED_PERCENT: u8 = 10;
 /// Requests of the backup that run at once.

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use etcd_client::{Client, Compare, CompareOp, Txn, TxnOp};
 use tokio::task::JoinSet;
 
-use super::samples::Samples;
+use super::frame::samples::Samples;
 
 const PREFIX: &str = "rds-csi-bench/";
 /// About the size of an attachment's entry in the Raft log.

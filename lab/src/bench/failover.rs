@@ -10,8 +10,8 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use super::cluster::{Bench, CALL_LIMIT, LEADER_LIMIT, NODE, Volume};
-use super::samples::Samples;
+use super::frame::cluster::{Bench, CALL_LIMIT, LEADER_LIMIT, NODE, Volume};
+use super::frame::samples::Samples;
 use crate::dev::requests::{publish, unpublish, with_timeout};
 
 /// Other clients that publish and unpublish without pauses in a measurement under load.

@@ -5,22 +5,19 @@
 
 mod appliances;
 mod block_lists;
-mod cluster;
 mod copies;
 mod cuts;
-mod disk;
 #[cfg(feature = "etcd")]
 mod etcd;
 mod failover;
+mod frame;
 mod hotplug_cluster;
 mod pools;
 mod reap;
 mod reconnect;
 mod requests;
-mod samples;
 mod scale;
 mod sessions;
-mod temporary_pool;
 mod timers;
 mod trash;
 mod volumes;
@@ -43,7 +40,8 @@ use commands::choice::Choice;
 use commands::open_files;
 use commands::table::Table;
 use failover::Failovers;
-use samples::Samples;
+use frame::samples::Samples;
+use frame::{cluster, machine as disk};
 
 /// Measure publish, unpublish, linearizable reads and failover on a cluster of real processes
 ///

@@ -14,8 +14,8 @@ use state_machine::ApplianceName;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-use super::cluster::{Bench, CALL_LIMIT, LEADER_LIMIT, NODE};
-use super::samples::Samples;
+use super::frame::cluster::{Bench, CALL_LIMIT, LEADER_LIMIT, NODE};
+use super::frame::samples::Samples;
 use super::scale::{SMALL_VOLUME_BYTES, fill, publishes_in_turns};
 use super::sessions::memory_mib;
 use crate::dev::requests::{Context, create, publish, unpublish, with_timeout};

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::transport::Channel;
 
-use super::samples::Samples;
+use super::frame::samples::Samples;
 use crate::dev::Cluster;
 use crate::dev::requests::{Context as CsiContext, create, publish, stage, with_timeout};
 use commands::table::Table;

@@ -12,8 +12,8 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::frame::samples::Samples;
 use super::require_open_files;
-use super::samples::Samples;
 use super::sessions::{LEADER_LIMIT, Nodes, OTHER_FILES, SESSION_LIMIT, Session, SimulatedNode, memory_mib};
 use crate::dev::Cluster;
 use commands::table::Table;

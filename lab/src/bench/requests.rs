@@ -11,9 +11,9 @@ use state_machine::ByteSize;
 use storage_server::Change;
 use uuid::Uuid;
 
+use super::frame::pool::{TemporaryPool, host, timed};
+use super::frame::samples::Samples;
 use super::pools::compare;
-use super::samples::Samples;
-use super::temporary_pool::{TemporaryPool, host, timed};
 
 const FEW: usize = 200;
 const VOLUME_BYTES: u64 = 1 << 20;

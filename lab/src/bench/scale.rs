@@ -16,9 +16,9 @@ use state_machine::{
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-use super::cluster::{Bench, CALL_LIMIT, LEADER_LIMIT, VOLUME_BYTES};
+use super::frame::cluster::{Bench, CALL_LIMIT, LEADER_LIMIT, VOLUME_BYTES};
+use super::frame::samples::Samples;
 use super::reconnect;
-use super::samples::Samples;
 use super::sessions::{cpu_share, memory_mib};
 use crate::dev::Cluster;
 use crate::dev::requests::{create, with_timeout};

@@ -7,8 +7,8 @@ use std::{io, thread};
 
 use clap::Args;
 
-use super::cluster::{Bench, LEADER_LIMIT};
 use super::failover::{LOAD, SETTLING};
+use super::frame::cluster::{Bench, LEADER_LIMIT};
 use crate::dev::Cluster;
 use commands::table::Table;
 

@@ -10,8 +10,8 @@ use backend::{DiskSpec, Keeping};
 use clap::Args;
 use storage_server::Change;
 
-use super::samples::Samples;
-use super::temporary_pool::TemporaryPool;
+use super::frame::pool::TemporaryPool;
+use super::frame::samples::Samples;
 
 /// Measure creations and deletions on the server's side, in a pool whose free space is all trash and in one that keeps nothing
 #[derive(Debug, Clone, Args)]

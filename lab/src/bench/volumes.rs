@@ -15,9 +15,9 @@ use tokio::task::JoinSet;
 use tonic::Status;
 use uuid::Uuid;
 
-use super::cluster::{CALL_LIMIT, LEADER_LIMIT};
+use super::frame::cluster::{CALL_LIMIT, LEADER_LIMIT};
+use super::frame::samples::Samples;
 use super::pools::Rows;
-use super::samples::Samples;
 use super::scale::SMALL_VOLUME_BYTES;
 use super::sessions::{cpu_share, memory_mib};
 use super::target_in_memory;

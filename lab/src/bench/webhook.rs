@@ -23,8 +23,8 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use super::frame::samples::Samples;
 use super::hotplug_cluster as generated;
-use super::samples::Samples;
 use crate::http::Connection;
 use commands::certificates::{Authority, Owner};
 use commands::table::Table;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Samples {
+pub(crate) struct Samples {
     sorted: Vec<Duration>,
     /// The wall time of the whole measurement, from which the rate is computed.
     elapsed: Option<Duration>,
@@ -11,35 +11,35 @@ pub(super) struct Samples {
 
 impl Samples {
     /// Samples without a rate.
-    pub(super) fn new(mut durations: Vec<Duration>) -> Self {
+    pub(crate) fn new(mut durations: Vec<Duration>) -> Self {
         durations.sort_unstable();
         Self { sorted: durations, elapsed: None }
     }
 
     /// Samples that were collected within `elapsed`, also concurrently.
-    pub(super) fn within(durations: Vec<Duration>, elapsed: Duration) -> Self {
+    pub(crate) fn within(durations: Vec<Duration>, elapsed: Duration) -> Self {
         Self { elapsed: Some(elapsed), ..Self::new(durations) }
     }
 
     /// Adds a later measurement of the same.
-    pub(super) fn extend(&mut self, later: Self) {
+    pub(crate) fn extend(&mut self, later: Self) {
         self.sorted.extend(later.sorted);
         self.sorted.sort();
         self.elapsed = self.elapsed.zip(later.elapsed).map(|(one, other)| one + other);
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.sorted.len()
     }
 
     /// The quantile for `share`, from 0.0 to 1.0.
-    pub(super) fn quantile_ms(&self, share: f64) -> Option<f64> {
+    pub(crate) fn quantile_ms(&self, share: f64) -> Option<f64> {
         let rank = (self.sorted.len() as f64 * share).ceil() as usize;
         let index = rank.clamp(1, self.sorted.len().max(1)) - 1;
         self.sorted.get(index).map(|duration| duration.as_secs_f64() * 1000.0)
     }
 
-    pub(super) fn per_second(&self) -> Option<f64> {
+    pub(crate) fn per_second(&self) -> Option<f64> {
         self.elapsed.map(|elapsed| self.sorted.len() as f64 / elapsed.as_secs_f64())
     }
 }

@@ -9,34 +9,34 @@ use proto::csi::v1::controller_client::ControllerClient;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-use super::CLIENTS;
 use super::samples::Samples;
-use super::sessions::cpu_share;
+use crate::bench::CLIENTS;
+use crate::bench::sessions::cpu_share;
 use crate::dev::requests::{Context as CsiContext, create, publish, unpublish, with_timeout};
 use crate::dev::{Cluster, ClusterBuilder};
 
-pub(super) const CALL_LIMIT: Duration = Duration::from_secs(30);
+pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(30);
 /// Time limit for an election.
-pub(super) const LEADER_LIMIT: Duration = Duration::from_secs(30);
+pub(crate) const LEADER_LIMIT: Duration = Duration::from_secs(30);
 /// Needs no space, because nothing is written.
-pub(super) const VOLUME_BYTES: i64 = 1 << 30;
+pub(crate) const VOLUME_BYTES: i64 = 1 << 30;
 /// Volumes are published to this node but never staged, so that an unpublish does not wait for it.
-pub(super) const NODE: &str = "node-a";
+pub(crate) const NODE: &str = "node-a";
 
 /// A cluster with a volume for each client.
-pub(super) struct Bench {
-    pub(super) cluster: Cluster,
-    pub(super) volumes: Vec<Volume>,
+pub(crate) struct Bench {
+    pub(crate) cluster: Cluster,
+    pub(crate) volumes: Vec<Volume>,
 }
 
 #[derive(Clone)]
-pub(super) struct Volume {
-    pub(super) id: String,
-    pub(super) context: CsiContext,
+pub(crate) struct Volume {
+    pub(crate) id: String,
+    pub(crate) context: CsiContext,
 }
 
 impl Bench {
-    pub(super) async fn start(builder: ClusterBuilder) -> anyhow::Result<Self> {
+    pub(crate) async fn start(builder: ClusterBuilder) -> anyhow::Result<Self> {
         let builder = builder.nodes(1).log_filter("warn").instant_appliance();
         let mut bench = Self { cluster: builder.start().await?, volumes: Vec::new() };
         let mut client = bench.cluster.csi_controller(&bench.cluster.leader(LEADER_LIMIT).await?.name)?;
@@ -53,12 +53,12 @@ impl Bench {
         Ok(bench)
     }
 
-    pub(super) fn directory(&self) -> PathBuf {
+    pub(crate) fn directory(&self) -> PathBuf {
         self.cluster.directory().to_owned()
     }
 
     /// Measures publishes and unpublishes; each client uses its own volume.
-    pub(super) async fn publishes(
+    pub(crate) async fn publishes(
         &self,
         replica: &str,
         clients: usize,
@@ -80,7 +80,7 @@ impl Bench {
     }
 
     /// Measures linearizable reads; each client uses its own volume.
-    pub(super) async fn reads(&self, replica: &str, clients: usize, seconds: u64) -> anyhow::Result<Samples> {
+    pub(crate) async fn reads(&self, replica: &str, clients: usize, seconds: u64) -> anyhow::Result<Samples> {
         let until = Instant::now() + Duration::from_secs(seconds);
         let (begun, mut tasks) = (Instant::now(), JoinSet::new());
         for volume in self.volumes.iter().take(clients).cloned() {
@@ -94,7 +94,7 @@ impl Bench {
     }
 
     /// The mean CPU time of the replicas without requests, as a share of one core.
-    pub(super) async fn idle_cpu(&mut self, seconds: u64) -> anyhow::Result<f64> {
+    pub(crate) async fn idle_cpu(&mut self, seconds: u64) -> anyhow::Result<f64> {
         let mut tasks = JoinSet::new();
         for name in self.cluster.controllers() {
             let pid = self.cluster.pid(&name).with_context(|| format!("{name} is not running"))?;

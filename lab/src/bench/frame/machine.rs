@@ -13,7 +13,7 @@ const ROUNDS: usize = 500;
 const BLOCK_BYTES: usize = 4096;
 
 /// Appends blocks to a file in `directory`, each followed by fdatasync.
-pub(super) fn fdatasync(directory: &Path) -> anyhow::Result<Samples> {
+pub(crate) fn fdatasync(directory: &Path) -> anyhow::Result<Samples> {
     let path = directory.join("fdatasync.probe");
     let mut file = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
     let begun = Instant::now();

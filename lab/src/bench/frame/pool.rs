@@ -16,31 +16,31 @@ use tempfile::TempDir;
 use uuid::Uuid;
 
 use super::cluster::CALL_LIMIT;
-use super::copies::BLOCK_BYTES;
+use crate::bench::copies::BLOCK_BYTES;
 
 /// How long the background work of a pool may take before the pool is opened again.
 const CLOSE_LIMIT: Duration = Duration::from_secs(10);
 const CLOSE_POLL: Duration = Duration::from_millis(10);
 const STREAM_BYTES: usize = 64 << 10;
 
-pub(super) struct TemporaryPool {
-    pub(super) pool: Arc<Pool>,
+pub(crate) struct TemporaryPool {
+    pub(crate) pool: Arc<Pool>,
     config: ServerConfig,
     /// The last fence number or generation.
     counter: AtomicU64,
     _directories: [TempDir; 2],
 }
 
-pub(super) fn host(node: &str) -> anyhow::Result<Host> {
+pub(crate) fn host(node: &str) -> anyhow::Result<Host> {
     Ok(Host { node: NodeId::parse(node)?, nqn: Nqn::parse(&format!("nqn.bench:{node}"))? })
 }
 
 impl TemporaryPool {
-    pub(super) fn within(parent: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn within(parent: &Path) -> anyhow::Result<Self> {
         Self::with_capacity(parent, 1 << 50)
     }
 
-    pub(super) fn with_capacity(parent: &Path, bytes: u64) -> anyhow::Result<Self> {
+    pub(crate) fn with_capacity(parent: &Path, bytes: u64) -> anyhow::Result<Self> {
         let directory = tempfile::tempdir_in(parent).context("cannot create the pool")?;
         // The kernel's target is not on a disk either.
         let memory = tempfile::tempdir_in("/dev/shm")?;
@@ -56,7 +56,7 @@ impl TemporaryPool {
     }
 
     /// Opens the pool again, so that it finds the files of [`Self::multiply`].
-    pub(super) fn reopen(self) -> anyhow::Result<Self> {
+    pub(crate) fn reopen(self) -> anyhow::Result<Self> {
         let Self { pool, config, counter, _directories } = self;
         let begun = Instant::now();
         while Arc::strong_count(&pool) > 1 && begun.elapsed() < CLOSE_LIMIT {
@@ -71,7 +71,7 @@ impl TemporaryPool {
     }
 
     /// Starts the service's background work, and returns the client of a leader. [`Self::change`] would depose that leader.
-    pub(super) async fn serve(&self) -> anyhow::Result<Backend> {
+    pub(crate) async fn serve(&self) -> anyhow::Result<Backend> {
         let pool = self.pool.clone();
         pool.start_background()?;
         let connect = move || {
@@ -89,7 +89,7 @@ impl TemporaryPool {
     }
 
     /// Repeats a change that another thread's higher number has overtaken, as a controller does.
-    pub(super) fn change(&self, change: Change) -> anyhow::Result<()> {
+    pub(crate) fn change(&self, change: Change) -> anyhow::Result<()> {
         let mut group = [(FenceNumber::from_raw(self.next_number()), change)];
         while let Some(stored) = self.pool.change_group(None, &group)?.remove(0)? {
             self.counter.fetch_max(stored.raw(), Ordering::Relaxed);
@@ -98,7 +98,7 @@ impl TemporaryPool {
         Ok(())
     }
 
-    pub(super) fn new_spec(&self, bytes: u64) -> anyhow::Result<DiskSpec> {
+    pub(crate) fn new_spec(&self, bytes: u64) -> anyhow::Result<DiskSpec> {
         let volume = VolumeId::parse(&format!("pvc-{}", Uuid::new_v4()))?;
         Ok(DiskSpec {
             has_legacy_name: false,
@@ -112,14 +112,14 @@ impl TemporaryPool {
         })
     }
 
-    pub(super) fn create(&self, bytes: u64) -> anyhow::Result<DiskSpec> {
+    pub(crate) fn create(&self, bytes: u64) -> anyhow::Result<DiskSpec> {
         let spec = self.new_spec(bytes)?;
         self.change(Change::Create(spec.clone()))?;
         Ok(spec)
     }
 
     /// A volume with what a guest's scattered first writes leave.
-    pub(super) fn create_with_extents(&self, extents: u64) -> anyhow::Result<DiskSpec> {
+    pub(crate) fn create_with_extents(&self, extents: u64) -> anyhow::Result<DiskSpec> {
         let step_bytes = 2 * BLOCK_BYTES as u64;
         let spec =
             self.create(ByteSize::at_least(extents * step_bytes).context("too many extents")?.bytes())?;
@@ -129,25 +129,25 @@ impl TemporaryPool {
         Ok(spec)
     }
 
-    pub(super) fn remove(&self, spec: DiskSpec) -> anyhow::Result<()> {
+    pub(crate) fn remove(&self, spec: DiskSpec) -> anyhow::Result<()> {
         self.change(Change::Remove(spec.volume, spec.directory, Default::default()))
     }
 
-    pub(super) fn new_export(&self, spec: &DiskSpec, node: &str) -> anyhow::Result<ExportSpec> {
+    pub(crate) fn new_export(&self, spec: &DiskSpec, node: &str) -> anyhow::Result<ExportSpec> {
         let (generation, host) = (Generation(self.next_number()), host(node)?);
         let nqn = Nqn::of_attachment(&Nqn::parse("nqn.bench")?, &spec.volume, generation)?;
         Ok(ExportSpec { generation, nqn, attached: [host.node.clone()].into(), host })
     }
 
     /// Returns the change that cuts the attachment.
-    pub(super) fn attach(&self, spec: &DiskSpec, node: &str) -> anyhow::Result<Change> {
+    pub(crate) fn attach(&self, spec: &DiskSpec, node: &str) -> anyhow::Result<Change> {
         let export = self.new_export(spec, node)?;
         let cut = Change::Cut(spec.volume.clone(), export.host.node.clone(), export.nqn.clone());
         self.change(Change::Attach(spec.clone(), export))?;
         Ok(cut)
     }
 
-    pub(super) fn snapshot(
+    pub(crate) fn snapshot(
         &self,
         of: &DiskSpec,
         reserved_percent: Option<u8>,
@@ -159,12 +159,12 @@ impl TemporaryPool {
         Ok(spec)
     }
 
-    pub(super) fn file_of(&self, spec: &DiskSpec) -> PathBuf {
+    pub(crate) fn file_of(&self, spec: &DiskSpec) -> PathBuf {
         self.config.directory.join(spec.file_path().trim_start_matches('/'))
     }
 
     /// Writes the files of one more volume like this one, with its exports and snapshots. Requests would take 35 syncs for that.
-    pub(super) fn multiply(&self, like: &DiskSpec, snapshots: &[SnapshotSpec]) -> anyhow::Result<()> {
+    pub(crate) fn multiply(&self, like: &DiskSpec, snapshots: &[SnapshotSpec]) -> anyhow::Result<()> {
         let (new, state) = (self.new_spec(like.size.bytes())?, self.config.directory.join(".rds-csi"));
         let (from, to) = (like.volume.as_str(), new.volume.as_str());
         let read = |path: PathBuf| {
@@ -198,7 +198,7 @@ impl TemporaryPool {
     }
 }
 
-pub(super) fn new_snapshot_spec(of: &DiskSpec, reserved_percent: Option<u8>) -> anyhow::Result<SnapshotSpec> {
+pub(crate) fn new_snapshot_spec(of: &DiskSpec, reserved_percent: Option<u8>) -> anyhow::Result<SnapshotSpec> {
     let (id, volumes) = (new_snapshot_id()?, [of.volume.clone()].into());
     Ok(SnapshotSpec { id, volumes, reserved_percent, taken_at_ms: None })
 }
@@ -207,7 +207,7 @@ fn new_snapshot_id() -> anyhow::Result<SnapshotId> {
     Ok(SnapshotId::parse(&format!("snapshot-{}", Uuid::new_v4()))?)
 }
 
-pub(super) fn timed<T>(work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<Duration> {
+pub(crate) fn timed<T>(work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<Duration> {
     let begun = Instant::now();
     work()?;
     Ok(begun.elapsed())
