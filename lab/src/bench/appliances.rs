@@ -2,21 +2,20 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context, ensure};
 use clap::Args;
-use proto::csi::v1::controller_client::ControllerClient;
+use commands::output::print;
+use csi_client::Csi;
 use storage_server::Pool;
-use tokio::task::JoinSet;
-use tonic::transport::Channel;
 
-use super::frame::cluster::{CALL_LIMIT, LEADER_LIMIT, NODE, VOLUME_BYTES};
-use super::frame::samples::Samples;
-use crate::dev::requests::{self, Context, with_timeout};
+use super::frame::{
+    Bench, CLIENTS, FDATASYNC, NODE, Samples, VOLUME_BYTES, at_most, builder, fdatasync, latencies, new_id,
+    timed_call,
+};
 use crate::dev::{Appliance, Cluster};
 
 /// Volumes that one client takes through each call.
-const SERIAL_VOLUMES: usize = 20;
-const CLIENTS: usize = 64;
+const SERIAL_VOLUMES: u16 = 20;
 
 /// Compare a Linux server with RouterOS, and fill the server with many volumes
 ///
@@ -41,41 +40,24 @@ pub(super) async fn measure(arguments: &AppliancesArguments) -> anyhow::Result<(
     let mut rows = Vec::new();
     for (name, appliance) in [("RouterOS", Appliance::RouterOs), ("Linux", Appliance::Linux)] {
         eprintln!("{name}");
-        let cluster = Cluster::builder()
-            .appliance(appliance)
-            .nodes(1)
-            .max_volumes(u16::MAX.into())
-            .log_filter("warn")
-            .start()
-            .await?;
-        let client = cluster.csi_controller(&cluster.leader(LEADER_LIMIT).await?.name)?;
-        let volumes = new_ids(SERIAL_VOLUMES);
+        let bench = Bench::start(builder().appliance(appliance).max_volumes(u16::MAX.into())).await?;
+        let csi = bench.csi(&bench.leader().await?)?;
+        let volumes = Vec::from_iter((0..SERIAL_VOLUMES).map(|_| new_id()));
         for call in [Call::Create, Call::Publish, Call::Unpublish, Call::Delete] {
-            rows.push((format!("{name}: {call:?}, 1 client"), call.for_all(&client, &volumes, 1).await?));
+            rows.push((format!("{name}: {call:?}, 1 client"), call.for_all(&csi, &volumes, 1).await?));
         }
         if appliance == Appliance::Linux {
-            let volumes = new_ids(arguments.volumes.into());
+            let volumes = Vec::from_iter((0..arguments.volumes).map(|_| new_id()));
             for call in [Call::Create, Call::Publish] {
-                rows.push((
-                    format!("{name}: {call:?}, {CLIENTS} clients"),
-                    call.for_all(&client, &volumes, CLIENTS).await?,
-                ));
+                let samples = call.for_all(&csi, &volumes, CLIENTS).await?;
+                rows.push((format!("{name}: {call:?}, {CLIENTS} clients"), samples));
             }
-            rows.push((
-                format!("{name}: restore {} exports", volumes.len()),
-                restore(&cluster, volumes.len())?,
-            ));
-            rows.push((
-                "disk: append 4 KiB and fdatasync".to_owned(),
-                super::frame::machine::fdatasync(cluster.directory())?,
-            ));
+            let exports = volumes.len();
+            rows.push((format!("{name}: restore {exports} exports"), restore(&bench.cluster, exports)?));
+            rows.push((FDATASYNC.to_owned(), fdatasync(bench.cluster.directory())?));
         }
     }
-    commands::output::print(&super::table(&rows))
-}
-
-fn new_ids(count: usize) -> Vec<String> {
-    (0..count).map(|_| format!("pvc-{}", uuid::Uuid::new_v4())).collect()
+    print(&latencies(&rows))
 }
 
 fn restore(cluster: &Cluster, exports: usize) -> anyhow::Result<Samples> {
@@ -88,44 +70,19 @@ fn restore(cluster: &Cluster, exports: usize) -> anyhow::Result<Samples> {
 }
 
 impl Call {
-    async fn for_all(
-        self,
-        client: &ControllerClient<Channel>,
-        volumes: &[String],
-        clients: usize,
-    ) -> anyhow::Result<Samples> {
-        let (begun, mut running, mut durations) = (Instant::now(), JoinSet::new(), Vec::new());
-        for volume in volumes {
-            if running.len() == clients
-                && let Some(ended) = running.join_next().await
-            {
-                durations.push(ended?);
-            }
-            running.spawn(self.once(client.clone(), volume.clone()));
-        }
-        durations.extend(running.join_all().await);
-        Ok(Samples::within(durations.into_iter().collect::<anyhow::Result<_>>()?, begun.elapsed()))
+    async fn for_all(self, csi: &Csi, volumes: &[String], clients: usize) -> anyhow::Result<Samples> {
+        let begun = Instant::now();
+        let calls = volumes.iter().map(|volume| self.once(csi.clone(), volume.clone()));
+        Ok(Samples::within(at_most(clients, calls).await?, begun.elapsed()))
     }
 
-    async fn once(self, mut client: ControllerClient<Channel>, volume: String) -> anyhow::Result<Duration> {
-        let begun = Instant::now();
-        let answer = match self {
-            Self::Create => client
-                .create_volume(with_timeout(CALL_LIMIT, requests::create(&volume, VOLUME_BYTES)))
-                .await
-                .map(drop),
-            Self::Publish => {
-                let request = requests::publish(&volume, NODE, &Context::new());
-                client.controller_publish_volume(with_timeout(CALL_LIMIT, request)).await.map(drop)
-            }
-            Self::Unpublish => client
-                .controller_unpublish_volume(with_timeout(CALL_LIMIT, requests::unpublish(&volume, NODE)))
-                .await
-                .map(drop),
-            Self::Delete => {
-                client.delete_volume(with_timeout(CALL_LIMIT, requests::delete(&volume))).await.map(drop)
-            }
+    async fn once(self, csi: Csi, volume: String) -> anyhow::Result<Duration> {
+        let took = match self {
+            Self::Create => timed_call(csi.create(csi_client::create(&volume, VOLUME_BYTES))).await,
+            Self::Publish => timed_call(csi.publish(&volume, NODE)).await,
+            Self::Unpublish => timed_call(csi.unpublish(&volume, NODE)).await,
+            Self::Delete => timed_call(csi.delete(&volume)).await,
         };
-        answer.map(|()| begun.elapsed()).with_context(|| format!("{self:?} of {volume} failed"))
+        took.with_context(|| format!("{self:?} of {volume} failed"))
     }
 }

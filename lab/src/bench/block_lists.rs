@@ -1,22 +1,23 @@
 //! `bench blocks`: the list of changed blocks against reading both snapshots, in a pool on this machine.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use backend::BlockQuery;
 use clap::Args;
+use commands::output::print;
 use rustix::fs::OFlags;
 use state_machine::SnapshotId;
 
-use super::copies::{BLOCK_BYTES, Bench, FILL_BYTES};
+use super::frame::{BLOCK_BYTES, FILL_BYTES, Process, WrittenVolume, timed};
 
 /// Measure the list of changed blocks on the server's side, against reading and comparing both snapshots
 ///
 /// It needs root. 1 % of the volume changes, in evenly spread pieces; and then again in ten times as many.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Args)]
 pub(super) struct BlocksArguments {
     /// A directory on XFS or btrfs, for a temporary pool
     directory: PathBuf,
@@ -29,62 +30,70 @@ pub(super) struct BlocksArguments {
 const PIECES: [usize; 2] = [10, 1];
 
 pub(super) fn measure(arguments: &BlocksArguments) -> anyhow::Result<()> {
-    let bench = Bench::within(&arguments.directory, arguments.gibibytes)?;
-    bench.set_synchronous(false)?;
-    let (mut base, size_bytes) = (bench.snapshot("base")?, arguments.gibibytes << 30);
-    for blocks in PIECES {
-        let piece_bytes = blocks * BLOCK_BYTES;
-        (0..size_bytes - piece_bytes as u64)
-            .step_by(100 * piece_bytes)
-            .try_for_each(|offset| bench.write(offset, piece_bytes))?;
-        let target = bench.snapshot(&format!("pieces-{blocks}"))?;
-        let (memory_before, begun) = (resident_kib()?, Instant::now());
-        let (ranges, listed_bytes, memory) = list(&bench, &base, &target)?;
-        let listing = begun.elapsed();
-        let reading = compare([&base, &target].map(|id| bench.file_of(id)), size_bytes)?;
-        println!(
-            "{ranges} ranges, {:.2} % of {} GiB: listed in {listing:.2?} with {} KiB more memory; read in {reading:.2?}; {:.0} times faster",
-            100.0 * listed_bytes as f64 / size_bytes as f64,
+    let volume = WrittenVolume::new(&arguments.directory, arguments.gibibytes)?;
+    volume.set_synchronous(false)?;
+    let size_bytes = volume.spec.size.bytes();
+    let mut base = volume.snapshot()?;
+    for piece_bytes in PIECES.map(|blocks| blocks * BLOCK_BYTES) {
+        for offset in (0..size_bytes - piece_bytes as u64).step_by(100 * piece_bytes) {
+            volume.write(offset, piece_bytes)?;
+        }
+        let target = volume.snapshot()?;
+        let Listing { ranges, bytes, growth_kib, took } = list(&volume, &base, &target)?;
+        let reading = compare(&volume, [&base, &target])?;
+        print(&format!(
+            "{ranges} ranges, {:.2} % of {} GiB: listed in {took:.2?} with {growth_kib:.0} KiB more memory; read in {reading:.2?}; {:.0} times faster\n",
+            100.0 * bytes as f64 / size_bytes as f64,
             arguments.gibibytes,
-            memory.saturating_sub(memory_before),
-            reading.div_duration_f64(listing),
-        );
+            reading.div_duration_f64(took),
+        ))?;
         base = target;
     }
     Ok(())
 }
 
-/// Returns the number of ranges, their bytes, and the most memory that the process had after a page, in KiB.
-fn list(bench: &Bench, base: &SnapshotId, target: &SnapshotId) -> anyhow::Result<(usize, u64, u64)> {
-    let (volume, base, target) = (bench.source.volume.clone(), Some(base.clone()), target.clone());
-    let (mut query, mut found) = (BlockQuery { volume, target, base, start_bytes: 0 }, (0, 0, 0));
+#[derive(Default)]
+struct Listing {
+    ranges: usize,
+    bytes: u64,
+    /// The most that the process had grown after a page.
+    growth_kib: f64,
+    took: Duration,
+}
+
+fn list(volume: &WrittenVolume, base: &SnapshotId, target: &SnapshotId) -> anyhow::Result<Listing> {
+    let process = Process(std::process::id());
+    let before_mib = process.resident_mib()?;
+    let begun = Instant::now();
+    let id = volume.spec.volume.clone();
+    let mut query =
+        BlockQuery { volume: id, target: target.clone(), base: Some(base.clone()), start_bytes: 0 };
+    let mut found = Listing::default();
     loop {
-        let page = bench.pool.blocks(&query)?;
-        let bytes = page.ranges.iter().map(|bytes| bytes.end - bytes.start).sum::<u64>();
-        found = (found.0 + page.ranges.len(), found.1 + bytes, found.2.max(resident_kib()?));
-        let Some(next) = page.next_bytes else { return Ok(found) };
+        let page = volume.within.pool.blocks(&query)?;
+        found.ranges += page.ranges.len();
+        found.bytes += page.ranges.iter().map(|bytes| bytes.end - bytes.start).sum::<u64>();
+        found.growth_kib = found.growth_kib.max((process.resident_mib()? - before_mib) * 1024.0);
+        let Some(next) = page.next_bytes else { return Ok(Listing { took: begun.elapsed(), ..found }) };
         query.start_bytes = next;
     }
 }
 
 /// Reads past the page cache, as a volume's data is read.
-fn compare(paths: [PathBuf; 2], size_bytes: u64) -> anyhow::Result<Duration> {
+fn compare(volume: &WrittenVolume, [base, target]: [&SnapshotId; 2]) -> anyhow::Result<Duration> {
+    let direct = OFlags::DIRECT.bits().cast_signed();
     let open =
-        |path: &Path| File::options().read(true).custom_flags(OFlags::DIRECT.bits().cast_signed()).open(path);
-    let (files, mut buffer) = ([open(&paths[0])?, open(&paths[1])?], vec![0; 2 * FILL_BYTES + BLOCK_BYTES]);
+        |id| File::options().read(true).custom_flags(direct).open(volume.within.file_in(id, &volume.spec));
+    let files = [open(base)?, open(target)?];
+    let mut buffer = vec![0; 2 * FILL_BYTES + BLOCK_BYTES];
     let aligned = buffer.as_ptr().align_offset(BLOCK_BYTES);
     let (one, other) = buffer[aligned..aligned + 2 * FILL_BYTES].split_at_mut(FILL_BYTES);
-    let begun = Instant::now();
-    for offset in (0..size_bytes).step_by(FILL_BYTES) {
-        files[0].read_exact_at(one, offset)?;
-        files[1].read_exact_at(other, offset)?;
-        ensure!(one == other, "the benchmark writes only zeros, but the snapshots differ at {offset}");
-    }
-    Ok(begun.elapsed())
-}
-
-fn resident_kib() -> anyhow::Result<u64> {
-    let status = fs::read_to_string("/proc/self/status")?;
-    let value = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
-    Ok(value.context("/proc/self/status has no VmRSS")?.parse()?)
+    timed(|| {
+        for offset in (0..volume.spec.size.bytes()).step_by(FILL_BYTES) {
+            files[0].read_exact_at(one, offset)?;
+            files[1].read_exact_at(other, offset)?;
+            ensure!(one == other, "the benchmark writes only zeros, but the snapshots differ at {offset}");
+        }
+        Ok(())
+    })
 }

@@ -1,18 +1,18 @@
 //! `bench cuts`: cuts during a backup of many volumes, against those of an idle server.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use backend::{Backend, DiskSpec, ExportSpec, SnapshotSpec};
 use clap::Args;
+use commands::output::print;
+use commands::table::Table;
 use futures::future::try_join_all;
 use state_machine::CopySource;
 use tokio::task::block_in_place;
 use tokio::time::sleep;
 
-use super::frame::pool::{TemporaryPool, new_snapshot_spec};
-use super::frame::samples::Samples;
-use super::pools::compare;
+use super::frame::{Samples, TemporaryPool, compare, new_snapshot_spec, timed_call};
 
 const RESERVED_PERCENT: u8 = 10;
 /// Requests of the backup that run at once.
@@ -22,7 +22,7 @@ const CUT_PAUSE: Duration = Duration::from_millis(5);
 /// Measure cuts at the leader's client while the server is idle, and during a backup of many volumes
 ///
 /// It needs root. The backup takes an expendable snapshot of each volume, attaches a read-only restore of it, and deletes both.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Args)]
 pub(super) struct CutsArguments {
     /// A directory on XFS, for a temporary pool
     directory: PathBuf,
@@ -47,15 +47,15 @@ pub(super) async fn measure(arguments: &CutsArguments) -> anyhow::Result<()> {
     let cut = async || {
         let export = leader.attach(&moving, "node-a").await?;
         sleep(CUT_PAUSE).await;
-        let begun = Instant::now();
-        leader.cut(&moving, &export).await.map(|()| begun.elapsed())
+        timed_call(leader.cut(&moving, &export)).await
     };
     eprintln!("cuts on an idle server");
-    let (mut idle, mut busy) = (Vec::new(), Vec::new());
+    let mut idle = Vec::new();
     for _ in 0..arguments.cuts {
         idle.push(cut().await?);
     }
     eprintln!("cuts during a backup");
+    let mut busy = Vec::new();
     let cuts = async {
         loop {
             match cut().await {
@@ -70,15 +70,10 @@ pub(super) async fn measure(arguments: &CutsArguments) -> anyhow::Result<()> {
         ended = try_join_all(shares.map(|share| leader.back_up(share))) => drop(ended?),
     }
     let columns = [idle, busy].map(Samples::new).map(|samples| {
-        let ms = |share| samples.quantile_ms(share).unwrap_or_default();
-        vec![
-            ("cuts", samples.len() as f64),
-            ("p50, ms", ms(0.5)),
-            ("p99, ms", ms(0.99)),
-            ("max, ms", ms(1.0)),
-        ]
+        let [p50, p99, max] = [0.5, 0.99, 1.0].map(|share| samples.ms(share));
+        vec![("cuts", samples.len() as f64), ("p50, ms", p50), ("p99, ms", p99), ("max, ms", max)]
     });
-    commands::output::print(&compare(["IDLE", "DURING A BACKUP"], columns))
+    print(&compare(Table::new(["WHAT", "IDLE", "DURING A BACKUP", "RATIO"]), columns))
 }
 
 struct Leader<'a> {
@@ -94,11 +89,8 @@ impl Leader<'_> {
     }
 
     async fn cut(&self, spec: &DiskSpec, export: &ExportSpec) -> anyhow::Result<()> {
-        Ok(self
-            .backend
-            .require_attachment_exports()?
-            .cut(&spec.volume, &export.host.node, &export.nqn)
-            .await?)
+        let exports = self.backend.require_attachment_exports()?;
+        Ok(exports.cut(&spec.volume, &export.host.node, &export.nqn).await?)
     }
 
     /// Each step is made for all volumes before the next one, so that the deletions come in a burst.

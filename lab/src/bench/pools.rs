@@ -2,30 +2,28 @@
 //!
 //! The Linux servers are the real program, without SSH and with a simulated NVMe target.
 
-use std::fs;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use clap::Args;
+use commands::output::print;
 use commands::table::Table;
-use proto::csi::v1::CreateVolumeRequest;
+use csi_client::CreateOptions;
 use routeros_simulator::Simulator;
 use state_machine::ApplianceName;
 use tokio::task::JoinSet;
-use uuid::Uuid;
 
-use super::frame::cluster::{Bench, CALL_LIMIT, LEADER_LIMIT, NODE};
-use super::frame::samples::Samples;
-use super::scale::{SMALL_VOLUME_BYTES, fill, publishes_in_turns};
-use super::sessions::memory_mib;
-use crate::dev::requests::{Context, create, publish, unpublish, with_timeout};
-use crate::dev::{Appliance, Cluster, Server, poll_until};
+use super::frame::{
+    Bench, CALL_LIMIT, Figures, NODE, SMALL_VOLUME_BYTES, Samples, builder, compare, create, new_id,
+    publishes_in_turns, timed_call,
+};
+use crate::dev::{Appliance, Server, poll_until};
 use crate::simulator::SimulatorSettings;
 
 /// Publishes that wait for the server that hangs.
 const WAITING: u64 = 64;
 
-const CONCURRENT_CREATIONS: u64 = 32;
+const CONCURRENT_CREATIONS: usize = 32;
 
 /// Creations of one client that are measured in each turn.
 const TIMED_CREATIONS: u64 = 20;
@@ -52,60 +50,35 @@ pub(super) struct PoolsArguments {
 
 pub(super) async fn measure(arguments: &PoolsArguments) -> anyhow::Result<()> {
     let hang = beside_a_hang(arguments.seconds).await?;
-    commands::output::print(&format!("{}\n", compare(["ALL ANSWER", "ONE HANGS"], hang)))?;
+    print(&format!("{}\n", compare(Table::new(["WHAT", "ALL ANSWER", "ONE HANGS", "RATIO"]), hang)))?;
     let many = many_servers(arguments).await?;
-    commands::output::print(&compare(["ONE SERVER", "MANY SERVERS"], many))
-}
-
-pub(super) type Rows = Vec<(&'static str, f64)>;
-
-pub(super) fn compare([first, second]: [&'static str; 2], [base, other]: [Rows; 2]) -> String {
-    let mut table = Table::new(["WHAT", first, second, "RATIO"]);
-    for ((what, base), (_, other)) in base.into_iter().zip(other) {
-        table.row([
-            what.to_owned(),
-            format!("{base:.2}"),
-            format!("{other:.2}"),
-            format!("{:.2}", other / base),
-        ]);
-    }
-    table.render()
-}
-
-fn quantiles(samples: &Samples) -> Rows {
-    let ms = |share| samples.quantile_ms(share).unwrap_or_default();
-    vec![("publish p50, ms", ms(0.5)), ("publish p99, ms", ms(0.99))]
+    print(&compare(Table::new(["WHAT", "ONE SERVER", "MANY SERVERS", "RATIO"]), many))
 }
 
 /// A cluster with the default server and these.
 async fn start(names: &[String]) -> anyhow::Result<Bench> {
-    let builder = Cluster::builder().appliance(Appliance::Linux).max_volumes(u16::MAX.into());
-    let bench =
-        Bench::start(names.iter().fold(builder, |builder, name| builder.server(Server::named(name)))).await?;
+    let default = builder().appliance(Appliance::Linux).max_volumes(u16::MAX.into());
+    let all = names.iter().fold(default, |builder, name| builder.server(Server::named(name)));
+    let bench = Bench::with_volumes(all).await?;
     use_each(&bench, names).await?;
     Ok(bench)
 }
 
 /// The same with RouterOS. All but the default one are simulated in this process, for as long as the caller keeps them.
 async fn start_simulated(names: &[String]) -> anyhow::Result<(Bench, Vec<Simulator>)> {
-    let mut bench = Bench::start(Cluster::builder()).await?;
-    let usual: toml::Table = fs::read_to_string(bench.cluster.config_path("controller-0"))?.parse()?;
-    let settings: SimulatorSettings =
-        toml::from_str(&fs::read_to_string(bench.cluster.config_path(bench.cluster.simulator()))?)?;
-    let (mut simulators, mut appliances) = (Vec::new(), toml::Table::new());
+    let mut bench = Bench::with_volumes(builder()).await?;
+    let usual: toml::Table = bench.settings("controller-0")?;
+    let mut settings: SimulatorSettings = bench.settings(bench.cluster.simulator())?;
+    settings.listen.set_port(0);
+    settings.state_file = None;
+    let mut simulators = Vec::new();
+    let mut appliances = toml::Table::new();
     for name in names {
-        let own = SimulatorSettings {
-            listen: (settings.listen.ip(), 0).into(),
-            state_file: None,
-            ..settings.clone()
-        };
-        let simulator = Simulator::start(own.into_config()).await?;
-        let (mut login, volumes) = (usual["appliance"].clone(), usual["volumes"].clone());
+        let simulator = Simulator::start(settings.clone().into_config()).await?;
+        let mut login = usual["appliance"].clone();
         login["port"] = i64::from(simulator.address().port()).into();
-        appliances.insert(
-            name.clone(),
-            toml::Table::from_iter([("login".to_owned(), login), ("volumes".to_owned(), volumes)]).into(),
-        );
+        let entry = [("login".to_owned(), login), ("volumes".to_owned(), usual["volumes"].clone())];
+        appliances.insert(name.clone(), toml::Table::from_iter(entry).into());
         simulators.push(simulator);
     }
     for name in bench.cluster.controllers() {
@@ -130,52 +103,36 @@ async fn create_in(
     bench: &Bench,
     pools: &str,
     count: u64,
-    clients: u64,
+    clients: usize,
 ) -> anyhow::Result<Vec<(String, Duration)>> {
-    let (leader, mut tasks) = (bench.cluster.leader(LEADER_LIMIT).await?.name, JoinSet::new());
-    for first in 0..clients {
-        let (mut client, parameters) =
-            (bench.cluster.csi_controller(&leader)?, Context::from([("pools".to_owned(), pools.to_owned())]));
-        tasks.spawn(async move {
-            let mut created = Vec::new();
-            for _ in (first..count).step_by(usize::try_from(clients)?) {
-                let (id, begun) = (format!("pvc-{}", Uuid::new_v4()), Instant::now());
-                let request =
-                    CreateVolumeRequest { parameters: parameters.clone(), ..create(&id, SMALL_VOLUME_BYTES) };
-                client
-                    .create_volume(with_timeout(CALL_LIMIT, request))
-                    .await
-                    .context("cannot create a volume")?;
-                created.push((id, begun.elapsed()));
-            }
-            Ok(created)
-        });
-    }
-    Ok(tasks.join_all().await.into_iter().collect::<anyhow::Result<Vec<_>>>()?.concat())
+    let pools = pools.to_owned();
+    let work = move |csi| {
+        let id = new_id();
+        let request = csi_client::create(&id, SMALL_VOLUME_BYTES).with_parameters(&[("pools", &pools)]);
+        async move { Ok((id, timed_call(create(&csi, request)).await?)) }
+    };
+    bench.repeat(&bench.leader().await?, count, clients, work).await
 }
 
 /// A second without the hang and one with it take turns.
-async fn beside_a_hang(seconds: u64) -> anyhow::Result<[Rows; 2]> {
-    let other = "other".to_owned();
-    let mut bench = start(std::slice::from_ref(&other)).await?;
-    let service = format!("server-{other}");
-    let volumes = create_in(&bench, &other, WAITING, CONCURRENT_CREATIONS).await?;
-    let leader = bench.cluster.leader(LEADER_LIMIT).await?.name;
-    let (mut usual, mut beside) = (Samples::default(), Samples::default());
+async fn beside_a_hang(seconds: u64) -> anyhow::Result<[Figures; 2]> {
+    let mut bench = start(&["other".to_owned()]).await?;
+    let volumes = create_in(&bench, "other", WAITING, CONCURRENT_CREATIONS).await?;
+    let leader = bench.leader().await?;
+    let mut usual = Samples::default();
+    let mut beside = Samples::default();
     eprintln!("publishes without and with a server that hangs, {seconds} turns of 1 s each");
     for _ in 0..seconds {
         let [samples, _] = bench.publishes(&leader, 1, 1).await?;
         usual.extend(samples);
 
-        bench.cluster.suspend(&service)?;
+        bench.cluster.suspend("server-other")?;
         let mut waiting = JoinSet::new();
         for (id, _) in volumes.clone() {
-            let mut client = bench.cluster.csi_controller(&leader)?;
+            let csi = bench.csi(&leader)?;
             waiting.spawn(async move {
-                client
-                    .controller_publish_volume(with_timeout(CALL_LIMIT, publish(&id, NODE, &Context::new())))
-                    .await?;
-                client.controller_unpublish_volume(with_timeout(CALL_LIMIT, unpublish(&id, NODE))).await
+                csi.publish(&id, NODE).await?;
+                csi.unpublish(&id, NODE).await
             });
         }
         poll_until(CALL_LIMIT, "the ledger has the publishes that wait", async || {
@@ -187,13 +144,14 @@ async fn beside_a_hang(seconds: u64) -> anyhow::Result<[Rows; 2]> {
         let [samples, _] = bench.publishes(&leader, 1, 1).await?;
         beside.extend(samples);
         ensure!(waiting.try_join_next().is_none(), "a request to the server that hangs has ended");
-        bench.cluster.resume(&service)?;
-        waiting.join_all().await.into_iter().try_for_each(|answer| answer.map(drop))?;
+        bench.cluster.resume("server-other")?;
+        waiting.join_all().await.into_iter().collect::<Result<(), _>>()?;
     }
-    Ok([usual, beside].map(|samples| quantiles(&samples)))
+    Ok([usual, beside]
+        .map(|samples| vec![("publish p50, ms", samples.ms(0.5)), ("publish p99, ms", samples.ms(0.99))]))
 }
 
-async fn many_servers(arguments: &PoolsArguments) -> anyhow::Result<[Rows; 2]> {
+async fn many_servers(arguments: &PoolsArguments) -> anyhow::Result<[Figures; 2]> {
     let names = Vec::from_iter((1..arguments.servers).map(|number| format!("pool-{number}")));
     let classes = ["default".to_owned(), format!("default,{}", names.join(","))];
     let [(one, _), (many, _simulators)] = if arguments.ledger_only {
@@ -206,7 +164,7 @@ async fn many_servers(arguments: &PoolsArguments) -> anyhow::Result<[Rows; 2]> {
         let begun = Instant::now();
         if arguments.ledger_only {
             let appliances: Vec<_> = pools.split(',').map(ApplianceName::parse).collect::<Result<_, _>>()?;
-            while !fill(bench, arguments.volumes, &appliances).await? {}
+            bench.fill_ledger(arguments.volumes, &appliances).await?;
         } else {
             create_in(bench, pools, arguments.volumes, CONCURRENT_CREATIONS).await?;
         }
@@ -220,18 +178,11 @@ async fn many_servers(arguments: &PoolsArguments) -> anyhow::Result<[Rows; 2]> {
             samples.extend(Samples::new(created.into_iter().map(|(_, took)| took).collect()));
         }
     }
-    let mut columns = publishes.each_ref().map(|publishes| quantiles(&publishes.samples));
-    for (((rows, bench), publishes), creations) in
-        columns.iter_mut().zip(&mut benches).zip(publishes).zip(creations)
-    {
-        let leader = bench.cluster.leader(LEADER_LIMIT).await?.name;
-        let pid = bench.cluster.pid(&leader).context("the leader is not running")?;
-        rows.extend([
-            ("leader's CPU for a publish and an unpublish, ms", publishes.cpu_ms()),
-            ("creation in a class of all pools p50, ms", creations.quantile_ms(0.5).unwrap_or_default()),
-            ("leader's memory, MiB", memory_mib(pid, "VmRSS:")?),
-            ("leader's peak memory, MiB", memory_mib(pid, "VmHWM:")?),
-        ]);
+    let mut columns = publishes.map(|publishes| publishes.figures());
+    for ((figures, bench), creations) in columns.iter_mut().zip(&mut benches).zip(creations) {
+        figures.push(("creation in a class of all pools p50, ms", creations.ms(0.5)));
+        let leader = bench.leader().await?;
+        figures.extend(bench.process(&leader)?.memory_as_leader()?);
     }
     Ok(columns)
 }

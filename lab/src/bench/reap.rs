@@ -9,29 +9,23 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use proto::csi::v1::CreateVolumeRequest;
+use commands::output::print;
+use commands::table::Table;
+use csi_client::{CreateOptions, Volume, with_timeout};
 use proto::operator::v1::operator_client::OperatorClient;
 use proto::operator::v1::{GetVolumeRequest, ListMigrationsRequest, Migration};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::transport::Channel;
 
-use super::frame::samples::Samples;
+use super::frame::{Bench, CALL_LIMIT, Samples, VOLUME_BYTES, all, builder, create, fixed, new_id};
 use crate::dev::Cluster;
-use crate::dev::requests::{Context as CsiContext, create, publish, stage, with_timeout};
-use commands::table::Table;
 
 /// The minimum timeout of a StorageClass.
 const CLASS: (&str, &str) = ("migrationTimeoutSeconds", "30");
-const CALL_LIMIT: Duration = Duration::from_secs(30);
-/// Time limit for an election.
-const LEADER_LIMIT: Duration = Duration::from_secs(30);
 /// Time limit for all reaps of a round, after the deadline.
 const REAP_LIMIT: Duration = Duration::from_secs(120);
 /// Also the measurement error on this machine's clock.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Needs no space, because the appliance is simulated.
-const VOLUME_BYTES: i64 = 1 << 30;
 const SOURCE: &str = "node-a";
 const TARGET: &str = "node-b";
 
@@ -63,8 +57,7 @@ pub(super) async fn measure(arguments: &ReapArguments) -> anyhow::Result<()> {
         eprintln!("round {round} of {}: {} reaps, the slowest {slowest} ms", arguments.rounds, found.len());
         reaps.extend(found);
     }
-    print!("{}", table(&reaps));
-    Ok(())
+    print(&table(&reaps))
 }
 
 fn table(reaps: &[Reap]) -> String {
@@ -78,45 +71,29 @@ fn table(reaps: &[Reap]) -> String {
     let mut table = Table::new(["WHAT", "REAPS", "MIN MS", "MEDIAN MS", "MAX MS"]);
     for (what, durations) in rows {
         let samples = Samples::new(durations);
-        let ms = |share| samples.quantile_ms(share).map(|ms| format!("{ms:.0}")).unwrap_or_default();
-        table.row([what.to_owned(), samples.len().to_string(), ms(0.0), ms(0.5), ms(1.0)]);
+        let [min, median, max] = [0.0, 0.5, 1.0].map(|share| fixed(samples.quantile_ms(share), 0));
+        table.row([what.to_owned(), samples.len().to_string(), min, median, max]);
     }
     table.render()
 }
 
-#[derive(Clone)]
-struct Volume {
-    id: String,
-    context: CsiContext,
-}
-
 async fn run_round(migrations: u32) -> anyhow::Result<Vec<Reap>> {
-    let mut cluster = Cluster::builder().nodes(2).log_filter("warn").instant_appliance().start().await?;
-    let leader = cluster.leader(LEADER_LIMIT).await?;
-    let survivor = cluster.controllers().into_iter().find(|name| *name != leader.name);
-    let survivor = survivor.context("there is only one controller")?;
-    let mut volumes = Vec::new();
-    for _ in 0..migrations {
-        let volume = create_volume(&cluster, &leader.name).await?;
-        publish_and_stage(&cluster, &leader.name, &volume, SOURCE).await?;
-        volumes.push(volume);
-    }
-    start_migrations(&cluster, &leader.name, &volumes).await?;
+    let bench = Bench::start(builder().nodes(2).instant_appliance()).await?;
+    let leader = bench.leader().await?;
+    let survivor = bench.followers_of(&leader).into_iter().next().context("there is only one controller")?;
+    start_migrations(&bench, &leader, migrations).await?;
+    let mut cluster = bench.cluster;
 
     // Connects to the survivor before the leader is killed.
     let mut reader = cluster.operator(&survivor)?;
     list(&mut reader).await?;
     let requested_at = Instant::now();
-    let reply = cluster.operator(&leader.name)?.list_migrations(ListMigrationsRequest {}).await?.into_inner();
+    let reply = cluster.operator(&leader)?.list_migrations(ListMigrationsRequest {}).await?.into_inner();
     // The ledger's time in the reply is estimated as half the round trip ago.
     let ledger_read_at = requested_at + requested_at.elapsed() / 2;
-    ensure!(reply.by_leader, "{} lost leadership", leader.name);
-    ensure!(
-        reply.migrations.len() == volumes.len(),
-        "{} of {} migrations are running",
-        reply.migrations.len(),
-        volumes.len()
-    );
+    ensure!(reply.by_leader, "{leader} lost leadership");
+    let running = reply.migrations.len();
+    ensure!(running == migrations as usize, "{running} of {migrations} migrations are running");
     let at = |migration: &Migration| {
         ledger_read_at + Duration::from_millis(migration.deadline_ms.saturating_sub(reply.ledger_time_ms))
     };
@@ -126,9 +103,9 @@ async fn run_round(migrations: u32) -> anyhow::Result<Vec<Reap>> {
         "the first migration was overdue before the last one started; use a lower --migrations"
     );
     sleep_until(first).await;
-    cluster.kill(&leader.name)?;
+    cluster.kill(&leader)?;
     let mut reaps = Vec::new();
-    let ended = wait_for_ends(&mut reader, reply.migrations.len()).await?;
+    let ended = wait_for_ends(&mut reader, running).await?;
     for (migration, seen_at) in ended {
         let seen_detached =
             seen_at.checked_duration_since(at(&migration)).context("reaped before its deadline")?;
@@ -141,49 +118,34 @@ async fn run_round(migrations: u32) -> anyhow::Result<Vec<Reap>> {
     Ok(reaps)
 }
 
-async fn create_volume(cluster: &Cluster, through: &str) -> anyhow::Result<Volume> {
-    let name = format!("pvc-{}", uuid::Uuid::new_v4());
-    let parameters = [(CLASS.0.to_owned(), CLASS.1.to_owned())].into();
-    let request = CreateVolumeRequest { parameters, ..create(&name, VOLUME_BYTES) };
-    let answer = cluster.csi_controller(through)?.create_volume(with_timeout(CALL_LIMIT, request)).await;
-    let created =
-        answer.context("cannot create a volume")?.into_inner().volume.context("the reply has no volume")?;
-    Ok(Volume { id: created.volume_id, context: created.volume_context })
-}
-
-async fn publish_and_stage(
-    cluster: &Cluster,
-    through: &str,
-    volume: &Volume,
-    node: &str,
-) -> anyhow::Result<()> {
-    let request = with_timeout(CALL_LIMIT, publish(&volume.id, node, &volume.context));
-    let answer = cluster.csi_controller(through)?.controller_publish_volume(request).await;
-    let context = answer.with_context(|| format!("cannot publish on {node}"))?.into_inner().publish_context;
-    let staging = cluster.directory().join("kubelet").join(node).join(&volume.id);
-    std::fs::create_dir_all(&staging).with_context(|| format!("cannot create {}", staging.display()))?;
-    let request = with_timeout(CALL_LIMIT, stage(&volume.id, &staging, &context, &volume.context));
-    let answer = cluster.csi_node(node)?.node_stage_volume(request).await;
-    answer.with_context(|| format!("cannot stage on {node}")).map(drop)
-}
-
-/// Starts all migrations concurrently, so that they have almost the same deadline, and opens the devices on
-/// the target.
-async fn start_migrations(cluster: &Cluster, through: &str, volumes: &[Volume]) -> anyhow::Result<()> {
-    let mut requests = JoinSet::new();
-    for volume in volumes {
-        let mut sidecar = cluster.csi_controller(through)?;
-        let request = with_timeout(CALL_LIMIT, publish(&volume.id, TARGET, &volume.context));
-        requests.spawn(async move { sidecar.controller_publish_volume(request).await });
+/// Stages new volumes on the source. Then it starts all migrations concurrently, so that they have almost the same deadline,
+/// and opens the devices on the target.
+async fn start_migrations(bench: &Bench, leader: &str, count: u32) -> anyhow::Result<()> {
+    let mut volumes = Vec::new();
+    let mut starts = Vec::new();
+    for _ in 0..count {
+        let csi = bench.csi(leader)?;
+        let volume =
+            create(&csi, csi_client::create(&new_id(), VOLUME_BYTES).with_parameters(&[CLASS])).await?;
+        publish_and_stage(bench, leader, &volume, SOURCE).await?;
+        volumes.push(volume.clone());
+        starts
+            .push(async move { csi.publish_with(&volume, TARGET).await.context("cannot start a migration") });
     }
-    while let Some(answer) = requests.join_next().await {
-        answer?.context("cannot start a migration")?;
-    }
+    all(starts).await?;
     for volume in volumes {
-        publish_and_stage(cluster, through, volume, TARGET).await?;
-        cluster.open_device(TARGET, &volume.id)?;
+        publish_and_stage(bench, leader, &volume, TARGET).await?;
+        bench.cluster.open_device(TARGET, &volume.id)?;
     }
     Ok(())
+}
+
+async fn publish_and_stage(bench: &Bench, leader: &str, volume: &Volume, node: &str) -> anyhow::Result<()> {
+    let published = bench.csi(leader)?.publish_with(volume, node).await;
+    let published = published.with_context(|| format!("cannot publish on {node}"))?;
+    let mut kubelet = bench.cluster.kubelet(node, volume)?;
+    kubelet.plugin = kubelet.plugin.within(CALL_LIMIT);
+    kubelet.stage(&published).await.with_context(|| format!("cannot stage on {node}"))
 }
 
 async fn list(reader: &mut OperatorClient<Channel>) -> anyhow::Result<Vec<Migration>> {

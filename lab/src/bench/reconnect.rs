@@ -3,20 +3,20 @@
 //!
 //! The controllers are real processes; the nodes are simulated in this one.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use clap::Args;
+use commands::output::print;
+use commands::table::Table;
 use rand::Rng;
 use tokio::net::TcpStream;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
-use super::frame::samples::Samples;
-use super::require_open_files;
-use super::sessions::{LEADER_LIMIT, Nodes, OTHER_FILES, SESSION_LIMIT, Session, SimulatedNode, memory_mib};
-use crate::dev::Cluster;
-use commands::table::Table;
+use super::frame::{
+    Bench, Nodes, OTHER_FILES, SESSION_LIMIT, Samples, Session, SimulatedNode, all, builder, fixed,
+    require_open_files,
+};
 
 /// Time limit for one controller, as in the node plugin.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(5);
@@ -40,35 +40,26 @@ pub(super) struct ReconnectArguments {
 }
 
 pub(super) async fn measure(arguments: &ReconnectArguments) -> anyhow::Result<()> {
-    let ReconnectArguments { nodes: count, volumes, silent: idle } = *arguments;
-    require_files_for(count, idle)?;
-    let mut cluster =
-        Cluster::builder().controllers(3).nodes(0).log_filter("error").instant_appliance().start().await?;
-    measure_on(&mut cluster, count, volumes, idle).await
+    let ReconnectArguments { nodes, volumes, silent } = *arguments;
+    require_files_for(nodes, silent)?;
+    let mut bench = Bench::start(builder().nodes(0).log_filter("error").instant_appliance()).await?;
+    measure_on(&mut bench, nodes, volumes, silent).await
 }
 
 pub(super) fn require_files_for(nodes: u32, idle: u32) -> anyhow::Result<()> {
     require_open_files(u64::from(nodes) * 2 + u64::from(idle) * 3 + OTHER_FILES)
 }
 
-/// Kills the leader of `cluster`, and prints the table.
-pub(super) async fn measure_on(
-    cluster: &mut Cluster,
-    count: u32,
-    volumes: u32,
-    idle: u32,
-) -> anyhow::Result<()> {
-    let controllers = cluster.layout().controllers.iter();
-    let addresses: Vec<_> = controllers.map(|one| (one.name.clone(), one.address().to_string())).collect();
-    let controllers: Vec<_> = addresses.iter().map(|(_, address)| address.clone()).collect();
-
+/// Kills the leader, and prints the table.
+pub(super) async fn measure_on(bench: &mut Bench, count: u32, volumes: u32, idle: u32) -> anyhow::Result<()> {
+    let controllers = bench.cluster.controllers();
+    let addresses = addresses_of(bench, &controllers)?;
     eprintln!("registering {count} nodes and opening their sessions");
-    let nodes = Nodes::new(cluster, &controllers[0], count, volumes)?;
-    nodes.all(SimulatedNode::register).await?;
-    let before = nodes.all(|node| reconnect(node, controllers.clone())).await?;
+    let nodes = Nodes::register(bench, &controllers[0], count, volumes).await?;
+    let before = nodes.all(|node| reconnect(node, addresses.clone())).await?;
     eprintln!("opening {idle} idle connections to each controller");
     let mut idle_connections = Vec::new();
-    for (_, address) in &addresses {
+    for address in &addresses {
         for _ in 0..idle {
             idle_connections
                 .push(TcpStream::connect(address).await.context("cannot open an idle connection")?);
@@ -76,51 +67,37 @@ pub(super) async fn measure_on(
     }
 
     eprintln!("killing the leader and waiting until all nodes have a session with the next one");
-    let leader = cluster.leader(LEADER_LIMIT).await?.name;
-    let term = cluster.status_without_hash(&leader).await?.term;
+    let leader = bench.leader().await?;
+    let term = bench.status(&leader).await?.term;
+    let survivors = bench.followers_of(&leader);
+    let addresses = addresses_of(bench, &survivors)?;
     let killed = Instant::now();
-    cluster.kill(&leader)?;
+    bench.cluster.kill(&leader)?;
     drop(before);
-    let survivors: Vec<_> =
-        addresses.iter().filter(|(name, _)| *name != leader).map(|(_, address)| address.clone()).collect();
-    let mut reconnecting = JoinSet::new();
-    for node in nodes.nodes {
-        let survivors = survivors.clone();
-        reconnecting.spawn(timeout(SESSION_LIMIT, async move {
-            let session = reconnect(node, survivors).await?;
-            anyhow::Ok((session, killed.elapsed()))
-        }));
-    }
-    let (mut sessions, mut durations) = (Vec::new(), Vec::new());
-    while let Some(ended) = reconnecting.join_next().await {
-        let (session, took) = ended?.context("a node found no leader in time")??;
-        sessions.push(session);
-        durations.push(took);
-    }
-    ensure!(sessions.len() == count as usize, "only {} of {count} nodes have a session", sessions.len());
+    let after = all(nodes.nodes.into_iter().map(|node| {
+        let session = timeout(SESSION_LIMIT, reconnect(node, addresses.clone()));
+        async move { Ok((session.await.context("a node found no leader in time")??, killed.elapsed())) }
+    }))
+    .await?;
 
+    let samples = Samples::new(after.iter().map(|(_session, took)| *took).collect());
+    let [p50, p99, max] = [0.5, 0.99, 1.0].map(|share| fixed(samples.quantile_ms(share), 0));
     let mut table = Table::new(["WHAT", "P50, MS", "P99, MS", "MAX"]);
-    let samples = Samples::new(durations);
-    let ms = |share| samples.quantile_ms(share).map(|ms| format!("{ms:.0}")).unwrap_or_default();
-    table.row([
-        "from the leader's kill to a node's next session".to_owned(),
-        ms(0.5),
-        ms(0.99),
-        format!("{} ms", ms(1.0)),
-    ]);
-    for (name, _) in addresses.iter().filter(|(name, _)| *name != leader) {
-        let pid = cluster.pid(name).with_context(|| format!("{name} is not running"))?;
-        let peak = memory_mib(pid, "VmHWM:")?;
+    table.row(["from the leader's kill to a node's next session".to_owned(), p50, p99, format!("{max} ms")]);
+    for name in survivors {
+        let peak = bench.process(&name)?.peak_mib()?;
         table.row([format!("memory of {name}"), String::new(), String::new(), format!("{peak:.0} MiB")]);
     }
-    let successor = cluster.leader(LEADER_LIMIT).await?.name;
-    let elections = cluster.status_without_hash(&successor).await?.term - term;
+    let elections = bench.status(&bench.leader().await?).await?.term - term;
     table.row(["elections".to_owned(), String::new(), String::new(), elections.to_string()]);
-    print!(
+    print(&format!(
         "{count} nodes with {volumes} volumes each, {idle} idle connections to each controller\n{}",
         table.render()
-    );
-    Ok(())
+    ))
+}
+
+fn addresses_of(bench: &Bench, controllers: &[String]) -> anyhow::Result<Vec<String>> {
+    controllers.iter().map(|name| bench.address(name)).collect()
 }
 
 /// Tries one controller after the other until a session is open.

@@ -7,13 +7,13 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use backend::{DiskSpec, KeyChange};
 use clap::Args;
+use commands::output::print;
+use commands::table::Table;
 use state_machine::ByteSize;
 use storage_server::Change;
 use uuid::Uuid;
 
-use super::frame::pool::{TemporaryPool, host, timed};
-use super::frame::samples::Samples;
-use super::pools::compare;
+use super::frame::{Samples, TemporaryPool, compare, host, timed};
 
 const FEW: usize = 200;
 const VOLUME_BYTES: u64 = 1 << 20;
@@ -28,7 +28,7 @@ const SETTLING_PAUSE: Duration = Duration::from_millis(20);
 /// Measure each request about one volume on the server's side, in a pool with 200 volumes and in one with many
 ///
 /// It needs root. Each volume has three snapshots, and half of the volumes are attached. The table has medians in ms.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Args)]
 pub(super) struct RequestsArguments {
     /// A directory on XFS, for two temporary pools
     directory: PathBuf,
@@ -75,12 +75,12 @@ const REQUESTS: [(&str, Request); 14] = [
     ("stage without authentication", |pool, _| {
         timed(|| pool.change(Change::Key(host(OPEN_NODE)?, KeyChange::Remove)))
     }),
-    ("snapshot", |pool, volumes| timed(|| pool.snapshot(&volumes.small, None))),
+    ("snapshot", |pool, volumes| timed(|| pool.snapshot(&volumes.small))),
     ("snapshot after a deletion", |pool, volumes| {
         pool.remove(pool.create(VOLUME_BYTES)?)?;
-        timed(|| pool.snapshot(&volumes.small, None))
+        timed(|| pool.snapshot(&volumes.small))
     }),
-    ("snapshot, fragmented", |pool, volumes| timed(|| pool.snapshot(&volumes.fragmented[1], None))),
+    ("snapshot, fragmented", |pool, volumes| timed(|| pool.snapshot(&volumes.fragmented[1]))),
 ];
 
 fn attach(pool: &TemporaryPool, node: &str) -> anyhow::Result<Duration> {
@@ -107,10 +107,10 @@ pub(super) fn measure(arguments: &RequestsArguments) -> anyhow::Result<()> {
             }
         }
         for (rows, durations) in columns.iter_mut().zip(durations) {
-            rows.push((what, Samples::new(durations).quantile_ms(0.5).unwrap_or_default()));
+            rows.push((what, Samples::new(durations).ms(0.5)));
         }
     }
-    commands::output::print(&compare(["200 VOLUMES", "MANY VOLUMES"], columns))
+    print(&compare(Table::new(["WHAT", "200 VOLUMES", "MANY VOLUMES", "RATIO"]), columns))
 }
 
 fn fill(arguments: &RequestsArguments, count: usize) -> anyhow::Result<(TemporaryPool, Volumes)> {
@@ -122,7 +122,7 @@ fn fill(arguments: &RequestsArguments, count: usize) -> anyhow::Result<(Temporar
         if number % 2 == 1 {
             pool.change(cut)?;
         }
-        let snapshots = (0..SNAPSHOTS_PER_VOLUME).map(|_| pool.snapshot(&spec, None));
+        let snapshots = (0..SNAPSHOTS_PER_VOLUME).map(|_| pool.snapshot(&spec));
         let snapshots = snapshots.collect::<anyhow::Result<Vec<_>>>()?;
         patterns.push((spec, snapshots));
     }

@@ -6,11 +6,10 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use clap::Args;
-
-use super::failover::{LOAD, SETTLING};
-use super::frame::cluster::{Bench, LEADER_LIMIT};
-use crate::dev::Cluster;
+use commands::output::print;
 use commands::table::Table;
+
+use super::frame::{Bench, LOAD, SETTLING, builder};
 
 const OVERLOAD_SECONDS: u64 = 5;
 const BUSY_THREADS_PER_CORE: usize = 4;
@@ -33,20 +32,21 @@ pub(super) async fn measure(arguments: &TimersArguments) -> anyhow::Result<()> {
     let mut table = Table::new(["ELECTION_MIN_MS", "IDLE CPU, %", "ELECTIONS", "SLOWEST PUBLISH, MS"]);
     for &ms in &arguments.election_min_ms {
         eprintln!("election_min_ms = {ms}");
-        let mut bench = Bench::start(Cluster::builder().election_min_ms(ms)).await?;
-        let replica = bench.cluster.leader(LEADER_LIMIT).await?.name;
-        let first_term = bench.cluster.status_without_hash(&replica).await?.term;
-        let (mut idle_cpu, mut slowest_ms) = (0.0, 0.0_f64);
+        let mut bench = Bench::with_volumes(builder().election_min_ms(ms)).await?;
+        let replica = bench.leader().await?;
+        let first_term = bench.status(&replica).await?.term;
+        let mut idle_cpu = 0.0;
+        let mut slowest_ms = 0.0_f64;
         for _ in 0..arguments.overloads {
             bench.forget_silent_leaders().await?;
-            idle_cpu += bench.idle_cpu(SETTLING.as_secs()).await? * 100.0 / f64::from(arguments.overloads);
-            let directory = bench.directory();
+            idle_cpu += bench.idle_cpu_percent(SETTLING).await? / f64::from(arguments.overloads);
+            let directory = bench.cluster.directory().to_owned();
             let overloading = tokio::task::spawn_blocking(move || overload(&directory));
             let [publishes, _] = bench.publishes(&replica, LOAD, OVERLOAD_SECONDS).await?;
-            slowest_ms = slowest_ms.max(publishes.quantile_ms(1.0).unwrap_or_default());
+            slowest_ms = slowest_ms.max(publishes.ms(1.0));
             overloading.await??;
         }
-        let elections = bench.cluster.status_without_hash(&replica).await?.term - first_term;
+        let elections = bench.status(&replica).await?.term - first_term;
         table.row([
             ms.to_string(),
             format!("{idle_cpu:.1}"),
@@ -54,8 +54,7 @@ pub(super) async fn measure(arguments: &TimersArguments) -> anyhow::Result<()> {
             format!("{slowest_ms:.0}"),
         ]);
     }
-    print!("{}", table.render());
-    Ok(())
+    print(&table.render())
 }
 
 fn overload(directory: &Path) -> io::Result<()> {

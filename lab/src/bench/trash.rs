@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use backend::{DiskSpec, Keeping};
 use clap::Args;
+use commands::output::print;
 use storage_server::Change;
 
-use super::frame::pool::TemporaryPool;
-use super::frame::samples::Samples;
+use super::frame::{Samples, TemporaryPool};
 
 /// Measure creations and deletions on the server's side, in a pool whose free space is all trash and in one that keeps nothing
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Args)]
 pub(super) struct TrashArguments {
     /// A directory on XFS with 2 GiB of room, for two temporary pools
     directory: PathBuf,
@@ -40,11 +40,11 @@ pub(super) fn measure(arguments: &TrashArguments) -> anyhow::Result<()> {
             times[1].push(cycle(&off, &mut in_off, extents, Some(0))?);
         }
         ensure!(removals()? - before >= ROUNDS, "not each creation had to make room");
-        let [with, without] = times.map(|times| Samples::new(times).quantile_ms(0.5).unwrap_or(f64::NAN));
-        println!(
-            "{extents} extents: {with:.2} ms with a full trash, {without:.2} ms without; {:.2} times",
-            with / without
-        );
+        let [with, without] = times.map(|times| Samples::new(times).ms(0.5));
+        let ratio = with / without;
+        print(&format!(
+            "{extents} extents: {with:.2} ms with a full trash, {without:.2} ms without; {ratio:.2} times\n"
+        ))?;
     }
     Ok(())
 }

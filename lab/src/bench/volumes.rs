@@ -7,24 +7,19 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use backend::ApplianceConfig;
 use clap::Args;
-use commands::table::Table;
-use proto::csi::v1::CreateSnapshotRequest;
+use commands::output::print;
+use csi_client::Csi;
 use state_machine::AppliancePath;
 use tokio::process::Command;
-use tokio::task::JoinSet;
 use tonic::Status;
 use uuid::Uuid;
 
-use super::frame::cluster::{CALL_LIMIT, LEADER_LIMIT};
-use super::frame::samples::Samples;
-use super::pools::Rows;
-use super::scale::SMALL_VOLUME_BYTES;
-use super::sessions::{cpu_share, memory_mib};
-use super::target_in_memory;
-use crate::dev::requests::{create, with_timeout};
-use crate::dev::{Appliance, Cluster, STORAGE_SERVER, poll_until};
+use super::frame::{
+    Bench, Figures, SMALL_VOLUME_BYTES, Samples, builder, new_id, target_in_memory, timed_call, values,
+};
+use crate::dev::{Appliance, STORAGE_SERVER, poll_until};
 
-const CLIENTS: u64 = 32;
+const CLIENTS: usize = 32;
 /// Of one request. The sidecars repeat a request for ever.
 const MAX_ATTEMPTS: u32 = 10;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -50,65 +45,42 @@ pub(super) async fn measure(arguments: &VolumesArguments) -> anyhow::Result<()> 
     let directory =
         tempfile::tempdir_in(&arguments.directory).context("cannot create the cluster's directory")?;
     let _target = target_in_memory(directory.path())?;
-    let builder = Cluster::builder().appliance(Appliance::Linux).directory(directory.path());
-    let mut cluster = builder.nodes(1).log_filter("warn").start().await?;
+    let mut bench = Bench::start(builder().appliance(Appliance::Linux).directory(directory.path())).await?;
     // One table after each part, because the first one takes long and a later one may fail.
-    print(create_all(&cluster, arguments).await?)?;
-    print(measure_service(&mut cluster, arguments.seconds).await?)?;
-    print(back_up_and_restore(&mut cluster, arguments.volumes).await?)
+    let show = |figures| print(&format!("{}\n", values(figures)));
+    show(create_all(&bench, arguments).await?)?;
+    show(measure_service(&mut bench, arguments.seconds).await?)?;
+    show(back_up_and_restore(&mut bench, arguments.volumes).await?)
 }
 
-fn print(rows: Rows) -> anyhow::Result<()> {
-    let mut table = Table::new(["WHAT", "VALUE"]);
-    for (what, value) in rows {
-        table.row([what.to_owned(), format!("{value:.2}")]);
-    }
-    commands::output::print(&format!("{}\n", table.render()))
-}
-
-async fn create_all(cluster: &Cluster, arguments: &VolumesArguments) -> anyhow::Result<Rows> {
+async fn create_all(bench: &Bench, arguments: &VolumesArguments) -> anyhow::Result<Figures> {
     let VolumesArguments { volumes, snapshots, .. } = *arguments;
     eprintln!("creating {volumes} volumes");
-    let (leader, begun, mut tasks) =
-        (cluster.leader(LEADER_LIMIT).await?.name, Instant::now(), JoinSet::new());
-    for first in 0..CLIENTS {
-        let client = cluster.csi_controller(&leader)?;
-        tasks.spawn(async move {
-            let (mut durations, mut failed) = (Vec::new(), 0);
-            for _ in (first..volumes).step_by(CLIENTS as usize) {
-                let (id, begun) = (format!("pvc-{}", Uuid::new_v4()), Instant::now());
-                failed += failures(|| {
-                    let (mut client, request) = (client.clone(), create(&id, SMALL_VOLUME_BYTES));
-                    async move { client.create_volume(with_timeout(CALL_LIMIT, request)).await }
-                })
-                .await?;
-                durations.push(begun.elapsed());
-                for _ in 0..snapshots {
-                    let (name, source_volume_id) = (format!("snapshot-{}", Uuid::new_v4()), id.clone());
-                    let request = CreateSnapshotRequest { name, source_volume_id, ..Default::default() };
-                    failed += failures(|| {
-                        let (mut client, request) = (client.clone(), request.clone());
-                        async move { client.create_snapshot(with_timeout(CALL_LIMIT, request)).await }
-                    })
-                    .await?;
-                }
-            }
-            anyhow::Ok((durations, failed))
-        });
-    }
-    let (mut all, mut failed) = (Vec::new(), 0);
-    while let Some(ended) = tasks.join_next().await {
-        let (durations, count) = ended??;
-        all.extend(durations);
-        failed += count;
-    }
-    let samples = Samples::within(all, begun.elapsed());
+    let leader = bench.leader().await?;
+    let begun = Instant::now();
+    let created = bench.repeat(&leader, volumes, CLIENTS, move |csi| create_one(csi, snapshots)).await?;
+    let elapsed = begun.elapsed();
+    let failed: u32 = created.iter().map(|(_, failed)| failed).sum();
+    let samples = Samples::within(created.into_iter().map(|(took, _)| took).collect(), elapsed);
     Ok(vec![
         ("volumes created per second", samples.per_second().unwrap_or_default()),
-        ("creation p50, ms", samples.quantile_ms(0.5).unwrap_or_default()),
-        ("slowest creation, ms", samples.quantile_ms(1.0).unwrap_or_default()),
+        ("creation p50, ms", samples.ms(0.5)),
+        ("slowest creation, ms", samples.ms(1.0)),
         ("requests that timed out or failed", failed.into()),
     ])
+}
+
+/// Returns the time for the volume alone, and the number of failed attempts, also of its snapshots.
+async fn create_one(csi: Csi, snapshots: u32) -> anyhow::Result<(Duration, u32)> {
+    let id = new_id();
+    let begun = Instant::now();
+    let mut failed = failures(|| csi.create(csi_client::create(&id, SMALL_VOLUME_BYTES))).await?;
+    let took = begun.elapsed();
+    for _ in 0..snapshots {
+        let name = format!("snapshot-{}", Uuid::new_v4());
+        failed += failures(|| csi.snapshot(&name, &id)).await?;
+    }
+    Ok((took, failed))
 }
 
 /// Repeats a request until it succeeds, and returns the number of failed attempts.
@@ -123,17 +95,18 @@ async fn failures<T, F: Future<Output = Result<T, Status>>>(request: impl Fn() -
     }
 }
 
-async fn measure_service(cluster: &mut Cluster, seconds: u64) -> anyhow::Result<Rows> {
+async fn measure_service(bench: &mut Bench, seconds: u64) -> anyhow::Result<Figures> {
     eprintln!("the idle service, {seconds} s");
-    let pid = cluster.pid(STORAGE_SERVER).context("the server's service is not running")?;
+    let service = bench.process(STORAGE_SERVER)?;
     let mut rows = vec![
-        ("idle service's CPU, % of a core", 100.0 * cpu_share(pid, Duration::from_secs(seconds)).await?),
-        ("service's memory, MiB", memory_mib(pid, "VmRSS:")?),
-        ("service's peak memory, MiB", memory_mib(pid, "VmHWM:")?),
+        ("idle service's CPU, % of a core", 100.0 * service.cpu_share(Duration::from_secs(seconds)).await?),
+        ("service's memory, MiB", service.resident_mib()?),
+        ("service's peak memory, MiB", service.peak_mib()?),
     ];
-    let settings: toml::Table = fs::read_to_string(cluster.config_path("controller-0"))?.parse()?;
-    let (login, root): (ApplianceConfig, _) =
-        (settings["appliance"].clone().try_into()?, AppliancePath::parse("/bench")?);
+    let login: ApplianceConfig =
+        bench.settings::<toml::Table>("controller-0")?["appliance"].clone().try_into()?;
+    let root = AppliancePath::parse("/bench")?;
+    let cluster = &mut bench.cluster;
     let begun = Instant::now();
     cluster.kill(STORAGE_SERVER)?;
     cluster.start(STORAGE_SERVER)?;
@@ -147,25 +120,24 @@ async fn measure_service(cluster: &mut Cluster, seconds: u64) -> anyhow::Result<
     Ok(rows)
 }
 
-async fn back_up_and_restore(cluster: &mut Cluster, volumes: u64) -> anyhow::Result<Rows> {
+async fn back_up_and_restore(bench: &mut Bench, volumes: u64) -> anyhow::Result<Figures> {
     eprintln!("backup and restore of the ledger");
-    let file = cluster.directory().join("ledger.backup");
-    let backup = ctl(cluster, "backup", &file).await?;
+    let file = bench.cluster.directory().join("ledger.backup");
+    let backup = timed_call(ctl(bench, "backup", &file)).await?;
+    let cluster = &mut bench.cluster;
     for name in cluster.controllers() {
         cluster.kill(&name)?;
         fs::remove_dir_all(cluster.state_directory(&name))?;
         fs::create_dir(cluster.state_directory(&name))?;
     }
     cluster.controllers().iter().try_for_each(|name| cluster.start(name))?;
-    cluster.leader(LEADER_LIMIT).await?;
-    let restore = ctl(cluster, "restore", &file).await?;
-    let leader = cluster.leader(LEADER_LIMIT).await?.name;
-    let restored = cluster.status_without_hash(&leader).await?.volumes;
+    bench.leader().await?;
+    let restore = timed_call(ctl(bench, "restore", &file)).await?;
+    let restored = bench.status(&bench.leader().await?).await?.volumes;
     ensure!(restored == volumes, "the restored ledger has {restored} of {volumes} volumes");
     let mut peak_mib = 0.0_f64;
-    for name in cluster.controllers() {
-        let pid = cluster.pid(&name).with_context(|| format!("{name} is not running"))?;
-        peak_mib = peak_mib.max(memory_mib(pid, "VmHWM:")?);
+    for name in bench.cluster.controllers() {
+        peak_mib = peak_mib.max(bench.process(&name)?.peak_mib()?);
     }
     Ok(vec![
         ("backup of the ledger, s", backup.as_secs_f64()),
@@ -175,10 +147,10 @@ async fn back_up_and_restore(cluster: &mut Cluster, volumes: u64) -> anyhow::Res
     ])
 }
 
-async fn ctl(cluster: &Cluster, action: &str, file: &Path) -> anyhow::Result<Duration> {
-    let (mut command, begun) = (Command::new(std::env::current_exe()?), Instant::now());
-    command.arg("ctl").arg("--config").arg(cluster.operator_access()).arg(action).arg(file);
+async fn ctl(bench: &Bench, action: &str, file: &Path) -> anyhow::Result<()> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command.arg("ctl").arg("--config").arg(bench.cluster.operator_access()).arg(action).arg(file);
     let output = command.kill_on_drop(true).output().await?;
     ensure!(output.status.success(), "ctl {action} failed: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(begun.elapsed())
+    Ok(())
 }

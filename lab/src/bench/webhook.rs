@@ -11,6 +11,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use commands::certificates::{Authority, Owner};
+use commands::output::print;
+use commands::table::Table;
 use observer::hotplug::{Settings, WAITING_READY_LIMIT};
 use observer::{CREATE_PATH, DELETE_PATH, Events, Index, Observer, TimeLimits, Webhook, WebhookSettings};
 use replica::TlsFiles;
@@ -20,14 +23,11 @@ use tls::{ClientCertificates, Tls};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, mpsc};
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::frame::samples::Samples;
+use super::frame::{Samples, latency_cells, sample};
 use super::hotplug_cluster as generated;
 use crate::http::Connection;
-use commands::certificates::{Authority, Owner};
-use commands::table::Table;
 
 /// Limit of requests that wait for a connection. With more, the webhook is far too slow, and the run is
 /// aborted.
@@ -85,22 +85,11 @@ pub(super) async fn measure(arguments: &WebhookArguments) -> anyhow::Result<()> 
         let samples = send_all(arguments, connections, path, bodies, expected).await?;
         let cpu = server.cpu().await?.saturating_sub(cpu);
         let core = 100.0 * cpu.as_secs_f64() / f64::from(arguments.seconds);
-        let ms = |share| samples.quantile_ms(share).map(|ms| format!("{ms:.2}")).unwrap_or_default();
-        let rate = samples.per_second().map(|rate| format!("{rate:.0}")).unwrap_or_default();
-        table.row([
-            what.to_owned(),
-            samples.len().to_string(),
-            rate,
-            ms(0.5),
-            ms(0.99),
-            ms(1.0),
-            format!("{core:.0}"),
-            kib.to_string(),
-        ]);
+        let [answers, rate, p50, p99, max] = latency_cells(&samples);
+        table.row([what.to_owned(), answers, rate, p50, p99, max, format!("{core:.0}"), kib.to_string()]);
     }
     server.stop()?;
-    print!("{}", table.render());
-    Ok(())
+    print(&table.render())
 }
 
 fn index(vms: u32) -> anyhow::Result<Index> {
@@ -167,36 +156,36 @@ async fn send_all(
     let (sender, due) = mpsc::channel::<Instant>(MAX_WAITING);
     let due = Arc::new(Mutex::new(due));
     let next = Arc::new(AtomicUsize::new(0));
-    let mut tasks: JoinSet<anyhow::Result<Vec<Duration>>> = JoinSet::new();
-    for mut connection in connections {
-        let (due, next, bodies) = (Arc::clone(&due), Arc::clone(&next), Arc::clone(&bodies));
-        tasks.spawn(async move {
+    let clients = connections.into_iter().map(move |mut connection| {
+        let due = Arc::clone(&due);
+        let next = Arc::clone(&next);
+        let bodies = Arc::clone(&bodies);
+        async move {
             let mut latencies = Vec::new();
             loop {
                 let Some(due_at) = due.lock().await.recv().await else { return Ok(latencies) };
                 let number = next.fetch_add(1, Ordering::Relaxed) % bodies.len();
                 let body = bodies.get(number).context("there are no reviews")?;
                 let answer = connection.post(path, body.as_bytes()).await?;
-                latencies.push(due_at.elapsed());
-                let (status, text) = (answer.status, answer.text());
-                ensure!(status == 200 && text.contains(expected), "{status}: {text}");
+                latencies.push([due_at.elapsed()]);
+                let text = answer.text();
+                ensure!(answer.status == 200 && text.contains(expected), "{}: {text}", answer.status);
             }
-        });
-    }
-    let began = Instant::now();
-    let (rate, seconds) = (arguments.rate, arguments.seconds);
-    tokio::task::spawn_blocking(move || schedule(rate, seconds, began, &sender)).await?;
-    let mut latencies = Vec::new();
-    while let Some(done) = tasks.join_next().await {
-        latencies.extend(done??);
-    }
+        }
+    });
+    let WebhookArguments { rate, seconds, .. } = *arguments;
+    let scheduled = async {
+        let began = Instant::now();
+        Ok(tokio::task::spawn_blocking(move || schedule(rate, seconds, began, &sender)).await?)
+    };
+    let ([samples], ()) = tokio::try_join!(biased; sample(clients), scheduled)?;
     let sent = u64::from(rate) * u64::from(seconds);
     ensure!(
-        latencies.len() as u64 == sent,
+        samples.len() as u64 == sent,
         "only {} of {sent} requests were answered: the webhook is too slow for this rate",
-        latencies.len()
+        samples.len()
     );
-    Ok(Samples::within(latencies, began.elapsed()))
+    Ok(samples)
 }
 
 /// Sends the due time of each request, at regular intervals. Runs on a thread, because the runtime's timer

@@ -15,9 +15,9 @@ use storage_server::{Change, Pool, Purpose, ServerConfig};
 use tempfile::TempDir;
 use uuid::Uuid;
 
-use super::cluster::CALL_LIMIT;
-use crate::bench::copies::BLOCK_BYTES;
+use super::cluster::{CALL_LIMIT, new_id};
 
+pub(crate) const BLOCK_BYTES: usize = 4096;
 /// How long the background work of a pool may take before the pool is opened again.
 const CLOSE_LIMIT: Duration = Duration::from_secs(10);
 const CLOSE_POLL: Duration = Duration::from_millis(10);
@@ -99,7 +99,7 @@ impl TemporaryPool {
     }
 
     pub(crate) fn new_spec(&self, bytes: u64) -> anyhow::Result<DiskSpec> {
-        let volume = VolumeId::parse(&format!("pvc-{}", Uuid::new_v4()))?;
+        let volume = VolumeId::parse(&new_id())?;
         Ok(DiskSpec {
             has_legacy_name: false,
             is_preallocated: false,
@@ -147,20 +147,20 @@ impl TemporaryPool {
         Ok(cut)
     }
 
-    pub(crate) fn snapshot(
-        &self,
-        of: &DiskSpec,
-        reserved_percent: Option<u8>,
-    ) -> anyhow::Result<SnapshotSpec> {
+    pub(crate) fn snapshot(&self, of: &DiskSpec) -> anyhow::Result<SnapshotSpec> {
         let image = CopySource { volume: of.volume.clone(), snapshot: None };
-        let prepared = self.pool.prepare_copy(&[image], Purpose::Snapshot { reserved_percent })?;
-        let spec = new_snapshot_spec(of, reserved_percent)?;
+        let prepared = self.pool.prepare_copy(&[image], Purpose::SNAPSHOT)?;
+        let spec = new_snapshot_spec(of, None)?;
         self.change(Change::CreateSnapshot(spec.clone(), Some(prepared.handle())))?;
         Ok(spec)
     }
 
     pub(crate) fn file_of(&self, spec: &DiskSpec) -> PathBuf {
         self.config.directory.join(spec.file_path().trim_start_matches('/'))
+    }
+
+    pub(crate) fn file_in(&self, snapshot: &SnapshotId, of: &DiskSpec) -> PathBuf {
+        self.config.directory.join(format!(".rds-csi/snapshots/{snapshot}/{}.img", of.volume))
     }
 
     /// Writes the files of one more volume like this one, with its exports and snapshots. Requests would take 35 syncs for that.
@@ -205,10 +205,4 @@ pub(crate) fn new_snapshot_spec(of: &DiskSpec, reserved_percent: Option<u8>) -> 
 
 fn new_snapshot_id() -> anyhow::Result<SnapshotId> {
     Ok(SnapshotId::parse(&format!("snapshot-{}", Uuid::new_v4()))?)
-}
-
-pub(crate) fn timed<T>(work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<Duration> {
-    let begun = Instant::now();
-    work()?;
-    Ok(begun.elapsed())
 }
