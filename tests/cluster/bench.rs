@@ -10,8 +10,10 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lab::bench::BenchArguments;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tests::tools;
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
@@ -119,6 +121,20 @@ async fn each_subcommand_has_a_test() -> Result<()> {
         let has_test = listed.lines().any(|test| prefixes.iter().any(|prefix| test.starts_with(prefix)));
         ensure!(has_test, "`bench {name}` has no test whose name begins with one of {prefixes:?}");
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn ctrl_c_ends_a_benchmark_that_blocks_and_removes_its_pool() -> Result<()> {
+    let xfs = Xfs::mount().await?;
+    let mut benchmark = start("copies --gibibytes 1 --scattered 20000", Some(&xfs))?;
+    let mut progress = BufReader::new(benchmark.stderr.take().context("no standard error")?).lines();
+    while progress.next_line().await?.context("the benchmark has ended")? != "written in order" {}
+    let pid = benchmark.id().and_then(|id| Pid::from_raw(id.cast_signed())).context("no process")?;
+    kill_process(pid, Signal::INT)?;
+    let output = output_of(benchmark).await?;
+    ensure!(output.status.code() == Some(1) && output.stdout.is_empty(), "{output:?}");
+    ensure!(std::fs::read_dir(xfs.directory())?.next().is_none(), "the pool is left");
     Ok(())
 }
 

@@ -11,6 +11,7 @@ use clap::Args;
 use commands::output::print;
 use rustix::fs::OFlags;
 use state_machine::SnapshotId;
+use tokio_util::sync::CancellationToken;
 
 use super::frame::{BLOCK_BYTES, FILL_BYTES, Process, WrittenVolume, timed};
 
@@ -29,8 +30,8 @@ pub(super) struct BlocksArguments {
 /// The sizes of a changed piece, in blocks: 40 and 4 KiB.
 const PIECES: [usize; 2] = [10, 1];
 
-pub(super) fn measure(arguments: &BlocksArguments) -> anyhow::Result<()> {
-    let volume = WrittenVolume::new(&arguments.directory, arguments.gibibytes)?;
+pub(super) fn measure(arguments: &BlocksArguments, stop: &CancellationToken) -> anyhow::Result<()> {
+    let volume = WrittenVolume::new(&arguments.directory, arguments.gibibytes, stop)?;
     volume.set_synchronous(false)?;
     let size_bytes = volume.spec.size.bytes();
     let mut base = volume.snapshot()?;
@@ -90,6 +91,7 @@ fn compare(volume: &WrittenVolume, [base, target]: [&SnapshotId; 2]) -> anyhow::
     let (one, other) = buffer[aligned..aligned + 2 * FILL_BYTES].split_at_mut(FILL_BYTES);
     timed(|| {
         for offset in (0..volume.spec.size.bytes()).step_by(FILL_BYTES) {
+            volume.within.check_interruption()?;
             files[0].read_exact_at(one, offset)?;
             files[1].read_exact_at(other, offset)?;
             ensure!(one == other, "the benchmark writes only zeros, but the snapshots differ at {offset}");

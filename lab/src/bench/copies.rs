@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use clap::Args;
 use commands::output::print;
+use tokio_util::sync::CancellationToken;
 
 use super::frame::{BLOCK_BYTES, Samples, WrittenVolume, latencies, timed};
 
@@ -30,8 +31,8 @@ pub(super) struct CopiesArguments {
     scattered: u32,
 }
 
-pub(super) fn measure(arguments: &CopiesArguments) -> anyhow::Result<()> {
-    let volume = &WrittenVolume::new(&arguments.directory, arguments.gibibytes)?;
+pub(super) fn measure(arguments: &CopiesArguments, stop: &CancellationToken) -> anyhow::Result<()> {
+    let volume = &WrittenVolume::new(&arguments.directory, arguments.gibibytes, stop)?;
     let ((), undisturbed) = write_during(volume, || thread::sleep(Duration::from_secs(1)))?;
     let mut rows = vec![("write, without a copy".to_owned(), undisturbed)];
     for (layout, scattered) in [("written in order", 0), ("fragmented", arguments.scattered)] {

@@ -11,6 +11,7 @@ use futures::future::try_join_all;
 use state_machine::CopySource;
 use tokio::task::block_in_place;
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 use super::frame::{Samples, TemporaryPool, compare, new_snapshot_spec, timed_call};
 
@@ -37,8 +38,8 @@ pub(super) struct CutsArguments {
     cuts: u32,
 }
 
-pub(super) async fn measure(arguments: &CutsArguments) -> anyhow::Result<()> {
-    let pool = &TemporaryPool::within(&arguments.directory)?;
+pub(super) async fn measure(arguments: &CutsArguments, stop: &CancellationToken) -> anyhow::Result<()> {
+    let pool = &TemporaryPool::within(&arguments.directory, stop)?;
     eprintln!("filling a pool with {} volumes", arguments.volumes);
     let volumes = (0..arguments.volumes).map(|_| pool.create_with_extents(arguments.extents));
     let volumes = block_in_place(|| volumes.collect::<anyhow::Result<Vec<_>>>())?;

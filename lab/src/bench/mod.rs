@@ -102,19 +102,20 @@ pub async fn run(mut arguments: BenchArguments, stop: CancellationToken) -> Resu
         let Some(measurement) = arguments.measurement.take() else {
             return overview::measure(&arguments).await;
         };
+        let stop = stop.clone();
         match measurement {
             Measurement::Appliances(flags) => appliances::measure(&flags).await,
-            Measurement::Blocks(flags) => spawn_blocking(move || block_lists::measure(&flags)).await?,
-            Measurement::Copies(flags) => spawn_blocking(move || copies::measure(&flags)).await?,
-            Measurement::Cuts(flags) => cuts::measure(&flags).await,
+            Measurement::Blocks(flags) => spawn_blocking(move || block_lists::measure(&flags, &stop)).await?,
+            Measurement::Copies(flags) => spawn_blocking(move || copies::measure(&flags, &stop)).await?,
+            Measurement::Cuts(flags) => cuts::measure(&flags, &stop).await,
             Measurement::Pools(flags) => pools::measure(&flags).await,
             Measurement::Reap(flags) => reap::measure(&flags).await,
-            Measurement::Requests(flags) => spawn_blocking(move || requests::measure(&flags)).await?,
+            Measurement::Requests(flags) => spawn_blocking(move || requests::measure(&flags, &stop)).await?,
             Measurement::Scale(flags) => scale::measure(&flags).await,
             Measurement::Sessions(flags) => sessions::measure(&flags).await,
             Measurement::Reconnect(flags) => reconnect::measure(&flags).await,
             Measurement::Timers(flags) => timers::measure(&flags).await,
-            Measurement::Trash(flags) => spawn_blocking(move || trash::measure(&flags)).await?,
+            Measurement::Trash(flags) => spawn_blocking(move || trash::measure(&flags, &stop)).await?,
             Measurement::Volumes(flags) => volumes::measure(&flags).await,
             Measurement::Webhook(flags) => webhook::measure(&flags).await,
         }

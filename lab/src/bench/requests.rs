@@ -11,6 +11,7 @@ use commands::output::print;
 use commands::table::Table;
 use state_machine::ByteSize;
 use storage_server::Change;
+use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::frame::{Samples, TemporaryPool, compare, host, timed};
@@ -93,8 +94,8 @@ fn cut(pool: &TemporaryPool, spec: &DiskSpec, node: &str) -> anyhow::Result<Dura
     timed(|| pool.change(cut))
 }
 
-pub(super) fn measure(arguments: &RequestsArguments) -> anyhow::Result<()> {
-    let pools = [fill(arguments, FEW)?, fill(arguments, arguments.volumes as usize)?];
+pub(super) fn measure(arguments: &RequestsArguments, stop: &CancellationToken) -> anyhow::Result<()> {
+    let pools = [fill(arguments, FEW, stop)?, fill(arguments, arguments.volumes as usize, stop)?];
     let mut columns = [Vec::new(), Vec::new()];
     for (what, request) in REQUESTS {
         eprintln!("{what}");
@@ -113,9 +114,13 @@ pub(super) fn measure(arguments: &RequestsArguments) -> anyhow::Result<()> {
     print(&compare(Table::new(["WHAT", "200 VOLUMES", "MANY VOLUMES", "RATIO"]), columns))
 }
 
-fn fill(arguments: &RequestsArguments, count: usize) -> anyhow::Result<(TemporaryPool, Volumes)> {
+fn fill(
+    arguments: &RequestsArguments,
+    count: usize,
+    stop: &CancellationToken,
+) -> anyhow::Result<(TemporaryPool, Volumes)> {
     eprintln!("filling a pool with {count} volumes");
-    let (pool, mut patterns) = (TemporaryPool::within(&arguments.directory)?, Vec::new());
+    let (pool, mut patterns) = (TemporaryPool::within(&arguments.directory, stop)?, Vec::new());
     for number in 0..2 * NODES {
         let spec = pool.create(VOLUME_BYTES)?;
         let cut = pool.attach(&spec, &format!("node-{}", number / 2))?;

@@ -10,6 +10,7 @@ use backend::{DiskSpec, Keeping};
 use clap::Args;
 use commands::output::print;
 use storage_server::Change;
+use tokio_util::sync::CancellationToken;
 
 use super::frame::{Samples, TemporaryPool};
 
@@ -27,9 +28,10 @@ const ROUNDS: u64 = 100;
 const EXTENTS: [u64; 2] = [16, 1_024];
 const GAP_BYTES: u64 = 4096;
 
-pub(super) fn measure(arguments: &TrashArguments) -> anyhow::Result<()> {
+pub(super) fn measure(arguments: &TrashArguments, stop: &CancellationToken) -> anyhow::Result<()> {
     for extents in EXTENTS {
-        let new_pool = || TemporaryPool::with_capacity(&arguments.directory, VOLUMES_IN_POOL * VOLUME_BYTES);
+        let new_pool =
+            || TemporaryPool::with_capacity(&arguments.directory, VOLUMES_IN_POOL * VOLUME_BYTES, stop);
         let (full, off) = (new_pool()?, new_pool()?);
         let removals = || anyhow::Ok(full.pool.capacity()?.trash.context("no trash")?.early_removals);
         let (mut in_full, mut in_off) = (full.create(VOLUME_BYTES)?, off.create(VOLUME_BYTES)?);

@@ -13,6 +13,7 @@ use backend::{Backend, DiskSpec, ExportSpec, FenceNumber, Host, LinuxServer, Sna
 use state_machine::{AppliancePath, ByteSize, CopySource, Generation, NodeId, Nqn, SnapshotId, VolumeId};
 use storage_server::{Change, Pool, Purpose, ServerConfig};
 use tempfile::TempDir;
+use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::cluster::{CALL_LIMIT, new_id};
@@ -28,6 +29,7 @@ pub(crate) struct TemporaryPool {
     config: ServerConfig,
     /// The last fence number or generation.
     counter: AtomicU64,
+    stop: CancellationToken,
     _directories: [TempDir; 2],
 }
 
@@ -36,11 +38,11 @@ pub(crate) fn host(node: &str) -> anyhow::Result<Host> {
 }
 
 impl TemporaryPool {
-    pub(crate) fn within(parent: &Path) -> anyhow::Result<Self> {
-        Self::with_capacity(parent, 1 << 50)
+    pub(crate) fn within(parent: &Path, stop: &CancellationToken) -> anyhow::Result<Self> {
+        Self::with_capacity(parent, 1 << 50, stop)
     }
 
-    pub(crate) fn with_capacity(parent: &Path, bytes: u64) -> anyhow::Result<Self> {
+    pub(crate) fn with_capacity(parent: &Path, bytes: u64, stop: &CancellationToken) -> anyhow::Result<Self> {
         let directory = tempfile::tempdir_in(parent).context("cannot create the pool")?;
         // The kernel's target is not on a disk either.
         let memory = tempfile::tempdir_in("/dev/shm")?;
@@ -52,12 +54,24 @@ impl TemporaryPool {
         };
         Pool::init(&config)?;
         let pool = Arc::new(Pool::open(config.clone())?);
-        Ok(Self { pool, config, counter: AtomicU64::new(0), _directories: [directory, memory] })
+        Ok(Self {
+            pool,
+            config,
+            counter: AtomicU64::new(0),
+            stop: stop.clone(),
+            _directories: [directory, memory],
+        })
+    }
+
+    /// Nothing else can end a thread that blocks, and the program waits for it.
+    pub(crate) fn check_interruption(&self) -> anyhow::Result<()> {
+        ensure!(!self.stop.is_cancelled(), "interrupted");
+        Ok(())
     }
 
     /// Opens the pool again, so that it finds the files of [`Self::multiply`].
     pub(crate) fn reopen(self) -> anyhow::Result<Self> {
-        let Self { pool, config, counter, _directories } = self;
+        let Self { pool, config, counter, stop, _directories } = self;
         let begun = Instant::now();
         while Arc::strong_count(&pool) > 1 && begun.elapsed() < CLOSE_LIMIT {
             thread::sleep(CLOSE_POLL);
@@ -67,7 +81,7 @@ impl TemporaryPool {
         let pool = Arc::new(Pool::open(config.clone())?);
         pool.restore()?;
         pool.capacity()?;
-        Ok(Self { pool, config, counter, _directories })
+        Ok(Self { pool, config, counter, stop, _directories })
     }
 
     /// Starts the service's background work, and returns the client of a leader. [`Self::change`] would depose that leader.
@@ -90,6 +104,7 @@ impl TemporaryPool {
 
     /// Repeats a change that another thread's higher number has overtaken, as a controller does.
     pub(crate) fn change(&self, change: Change) -> anyhow::Result<()> {
+        self.check_interruption()?;
         let mut group = [(FenceNumber::from_raw(self.next_number()), change)];
         while let Some(stored) = self.pool.change_group(None, &group)?.remove(0)? {
             self.counter.fetch_max(stored.raw(), Ordering::Relaxed);
@@ -165,6 +180,7 @@ impl TemporaryPool {
 
     /// Writes the files of one more volume like this one, with its exports and snapshots. Requests would take 35 syncs for that.
     pub(crate) fn multiply(&self, like: &DiskSpec, snapshots: &[SnapshotSpec]) -> anyhow::Result<()> {
+        self.check_interruption()?;
         let (new, state) = (self.new_spec(like.size.bytes())?, self.config.directory.join(".rds-csi"));
         let (from, to) = (like.volume.as_str(), new.volume.as_str());
         let read = |path: PathBuf| {

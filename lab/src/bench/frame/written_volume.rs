@@ -10,6 +10,7 @@ use backend::{DiskSpec, FenceNumber};
 use rustix::fs::{IFlags, OFlags, ioctl_getflags, ioctl_setflags};
 use state_machine::{CopySource, SnapshotId};
 use storage_server::{Change, PreparedCopy, Purpose};
+use tokio_util::sync::CancellationToken;
 
 use super::pool::{BLOCK_BYTES, TemporaryPool, new_snapshot_spec};
 
@@ -24,8 +25,8 @@ pub(crate) struct WrittenVolume {
 }
 
 impl WrittenVolume {
-    pub(crate) fn new(parent: &Path, gibibytes: u64) -> anyhow::Result<Self> {
-        let within = TemporaryPool::with_capacity(parent, u64::MAX)?;
+    pub(crate) fn new(parent: &Path, gibibytes: u64, stop: &CancellationToken) -> anyhow::Result<Self> {
+        let within = TemporaryPool::with_capacity(parent, u64::MAX, stop)?;
         let space = rustix::fs::statvfs(parent)?;
         let size_bytes = gibibytes << 30;
         ensure!(
@@ -50,6 +51,7 @@ impl WrittenVolume {
     }
 
     pub(crate) fn write(&self, offset: u64, bytes: usize) -> anyhow::Result<()> {
+        self.within.check_interruption()?;
         let aligned = &self.zeros[self.zeros.as_ptr().align_offset(BLOCK_BYTES)..];
         Ok(self.file.write_all_at(&aligned[..bytes], offset)?)
     }
@@ -72,6 +74,7 @@ impl WrittenVolume {
     }
 
     fn copy(&self, change: impl FnOnce(u64) -> Change) -> anyhow::Result<()> {
+        self.within.check_interruption()?;
         let pool = &self.within.pool;
         let prepared = self.prepare_copy()?;
         pool.change(FenceNumber::from_raw(pool.fence()?.raw() + 1), &change(prepared.handle()))?;
