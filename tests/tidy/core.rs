@@ -32,12 +32,13 @@ const IMPURE_NAMES: &[&str] = &[
 const IMPURE_MODULES: &[&str] =
     &["time", "fs", "net", "env", "io", "thread", "process", "sync", "hash_map", "hash_set", "random"];
 
-/// The state machine's sources without tests.
+/// The state machine's sources and those of its types, without tests.
 fn sources() -> Vec<(PathBuf, String)> {
     let directory = root().join("src/state-machine/src");
     let library = fs::read_to_string(directory.join("lib.rs")).expect("the library's root");
     let mut found = Vec::new();
     collect(&directory, &mut found);
+    collect(&root().join("src/types/src"), &mut found);
     found.retain(|(path, _)| !is_for_tests(&library, path));
     assert!(found.len() > 5, "only {} files", found.len());
     found

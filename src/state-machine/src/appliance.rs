@@ -1,50 +1,16 @@
 //! The appliances that have the ledger's volumes and snapshots. Each is one pool with one login.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use rpds::RedBlackTreeMapSync as Map;
 use serde::{Deserialize, Serialize};
+use types::{ApplianceName, Finding, NodeId, Nqn, Pair, PoolId, Source, VolumeId, is_default};
 
-use crate::ids::{IdError, NodeId, Nqn, VolumeId, check_characters, string_id};
-use crate::is_default;
-use crate::pair::Pair;
-use crate::pool::{Finding, PoolId, Topic};
-use crate::snapshot::Source;
+use crate::pool::Topic;
 use crate::state::State;
-
-/// Longest name of an appliance, in bytes: that of a DNS label.
-const MAX_NAME_BYTES: usize = 63;
 
 /// The most appliances of one installation. Their longest names fit into one log entry.
 pub const MAX_APPLIANCES: usize = 64;
-
-string_id!(
-    /// The name of an appliance in the settings and in the ledger: a DNS label.
-    ApplianceName,
-    |text| check_label(text)
-);
-
-fn check_label(text: &str) -> Result<(), IdError> {
-    check_characters(text, MAX_NAME_BYTES, "-", "lower-case letters, digits and '-'")?;
-    if text.starts_with('-') || text.ends_with('-') || text.contains(|c: char| c.is_ascii_uppercase()) {
-        return Err(IdError::Malformed("must be in lower case, with a letter or a digit at both ends"));
-    }
-    Ok(())
-}
-
-/// The appliance of every volume and snapshot whose encoding names none, so this name never changes.
-impl Default for ApplianceName {
-    fn default() -> Self {
-        Self(arcstr::literal!("default"))
-    }
-}
-
-impl ApplianceName {
-    pub fn is_default(&self) -> bool {
-        is_default(self)
-    }
-}
 
 /// What the ledger knows about an appliance.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -262,18 +228,5 @@ mod tests {
             [forget(), record("twin")].map(|command| ledger.apply(command)),
             [const { Response::Done }; 2]
         );
-    }
-
-    #[test]
-    fn a_host_has_a_name_of_its_own_on_each_further_appliance() {
-        let [own, other] =
-            ["nqn.2014-08.org.example:a", "nqn.2014-08.org.example:b"].map(|it| Nqn::parse(it).unwrap());
-        assert_eq!(own.as_host_on(&ApplianceName::default()), own);
-        for appliance in [ApplianceName::default(), name("fast"), name(&"x".repeat(63))] {
-            let host = own.as_host_on(&appliance);
-            assert_eq!(Nqn::parse(host.as_str()).as_ref(), Ok(&host));
-            assert_eq!(own.appliance_of_host(host.as_str()), Some(appliance));
-            assert_eq!(other.appliance_of_host(host.as_str()), None);
-        }
     }
 }

@@ -3,27 +3,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use types::{
+    AccessMode, ApplianceName, AttachmentMode, BootId, ByteSize, Finding, FormerClaim, Generation,
+    HostAddress, IoLimitChanges, NodeId, NodeMoment, Nqn, PairChange, PoolId, SnapshotContent, SnapshotId,
+    Source, VmResult, VolumeId, VolumeName, VolumeParameters, Workload, is_default,
+};
 
-use crate::access::{AccessMode, AttachmentMode};
-use crate::appliance::ApplianceName;
 use crate::cut::CutReason;
-use crate::dead_nodes::{DeathProof, Workload};
+use crate::dead_nodes::DeathProof;
 use crate::format::has_released_layout;
-use crate::ids::{BootId, ByteSize, HostAddress, NodeId, Nqn, VolumeId, VolumeName};
-use crate::io_limits::IoLimitChanges;
-use crate::is_default;
-use crate::migration::{MigrationId, ReapDecision, VmResult};
+use crate::migration::{MigrationId, ReapDecision};
 use crate::observed::{Observed, OffProof};
-use crate::pair::PairChange;
-use crate::pool::{Finding, PoolId, Topic};
-use crate::snapshot::{SnapshotContent, SnapshotId, Source};
+use crate::pool::Topic;
 use crate::state::State;
-use crate::trash::FormerClaim;
 use crate::version::{
     IMPORT_VERSION, IO_LIMITS_VERSION, NAMED_ONLY_VERSION, NAMED_VERSION, POOL_VERSION, TRASH_VERSION,
     VERSION_6, VM_RESULT_VERSION,
 };
-use crate::volume::{Generation, LedgerTime, NodeMoment, Problem, Volume, VolumeParameters};
+use crate::volume::{LedgerTime, Problem, Volume};
 
 /// A log entry: a command and the ledger time at which the leader stamped it. Its encoding is positional, so it cannot gain a
 /// field.

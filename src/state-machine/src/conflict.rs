@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
+use types::{BootId, NodeId, VolumeId};
 
-use crate::ids::{BootId, NodeId, VolumeId};
 use crate::volume::{Attachment, LedgerTime};
 
 /// A machine that has not registered for this long no longer takes part in a conflict. A node plugin that is refused

@@ -1,10 +1,9 @@
 //! Cuts: an appliance that has one export for each attachment ends a node's access by removing that export.
 
 use serde::{Deserialize, Serialize};
+use types::{NodeId, VolumeId, truncate};
 
 use crate::history::{BY_UNPUBLISH, DetachCause, Detachment};
-use crate::ids::{NodeId, VolumeId};
-use crate::observed::truncate;
 use crate::state::State;
 
 /// Why an attachment is cut although its node may still use the volume.

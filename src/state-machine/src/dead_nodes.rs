@@ -1,13 +1,12 @@
 //! The recoveries of dead nodes. Each step that the leader takes follows from these records.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use types::{Generation, HostAddress, NodeId, PodRef, VolumeId, Workload};
 
-use crate::ids::{HostAddress, NodeId, VolumeId};
 use crate::state::State;
-use crate::volume::{Generation, LedgerTime};
+use crate::volume::LedgerTime;
 
 /// Not part of a backup: a restored ledger must not delete pods on old evidence.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,29 +24,6 @@ impl DeadNodes {
     pub fn is_among(&self, node: &NodeId, addresses: &BTreeSet<HostAddress>) -> bool {
         self.addresses.get(node).is_some_and(|own| !own.is_disjoint(addresses))
     }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct PodRef {
-    pub namespace: String,
-    pub name: String,
-    pub uid: String,
-}
-
-impl fmt::Display for PodRef {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.namespace, self.name)
-    }
-}
-
-/// Pods of one node that can only be recovered together, with all their volumes of this driver. A volume whose pods have ended or
-/// were deleted is a workload without pods.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Workload {
-    pub pods: BTreeSet<PodRef>,
-    pub volumes: BTreeSet<VolumeId>,
 }
 
 /// Who says that a node is dead.

@@ -2,10 +2,9 @@
 //! have outlived their attachments.
 
 use serde::{Deserialize, Serialize};
+use types::{NodeId, is_default};
 
 use crate::history::{DetachCause, Fact};
-use crate::ids::NodeId;
-use crate::is_default;
 
 /// The most nodes in each list.
 const MAX_NODES: usize = 8;

@@ -4,11 +4,11 @@
 //! them. Their texts are part of the state, so a text changes only with the cluster version.
 
 use serde::{Deserialize, Serialize};
+use types::{ByteSize, Generation, NodeId, VolumeId};
 
-use crate::ids::{ByteSize, NodeId, VolumeId};
 use crate::migration::{MigrationId, MigrationOutcome};
 use crate::state::State;
-use crate::volume::{Generation, LedgerTime};
+use crate::volume::LedgerTime;
 
 /// Records that are kept of a volume.
 pub const HISTORY_KEPT: usize = 32;

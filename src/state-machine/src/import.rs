@@ -4,12 +4,11 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use types::{ApplianceName, Generation};
 
-use crate::appliance::ApplianceName;
 use crate::response::Refusal;
 use crate::state::State;
 use crate::version::IMPORT_VERSION;
-use crate::volume::Generation;
 
 /// An import that has begun and not ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::access::AccessType;
+use types::AccessType;
+
 use crate::history::HISTORY_KEPT;
 use crate::migration::{MigrationOutcome, MigrationPhase};
 use crate::state::State;

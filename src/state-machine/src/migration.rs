@@ -3,21 +3,12 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use types::{MigratingVm, NodeId, VmResult, VolumeId, is_default};
 
-use crate::ids::{NodeId, VolumeId};
-use crate::is_default;
 use crate::volume::LedgerTime;
 
 /// Ended migrations that are kept.
 pub const ENDED_MIGRATIONS_KEPT: usize = 100;
-/// The default of `migrationTimeoutSeconds`.
-pub const DEFAULT_MIGRATION_TIMEOUT_SECONDS: u32 = 300;
-/// The least `migrationTimeoutSeconds`.
-pub const MIN_MIGRATION_TIMEOUT_SECONDS: u32 = 30;
-/// The largest `migrationTimeoutSeconds`: a day.
-pub const MAX_MIGRATION_TIMEOUT_SECONDS: u32 = 86_400;
-/// The longest name of a namespace. A UID is shorter.
-const MAX_NAME_BYTES: usize = 63;
 
 /// A number that is never used twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -44,37 +35,6 @@ pub struct Migration {
     pub vm: Option<Box<MigratingVm>>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub result: Option<VmResult>,
-}
-
-/// The objects of KubeVirt for which a second node was admitted.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct MigratingVm {
-    pub namespace: String,
-    pub vmi_uid: String,
-    pub migration_uid: String,
-    /// The migration that had brought the VMI to the source, if the VMI still reported it. Only its UID tells it from a
-    /// later return to the source.
-    pub arrival_uid: Option<String>,
-}
-
-impl MigratingVm {
-    pub(crate) fn is_bounded(&self) -> bool {
-        let names = [&self.namespace, &self.vmi_uid, &self.migration_uid];
-        names.into_iter().chain(&self.arrival_uid).all(|name| name.len() <= MAX_NAME_BYTES)
-    }
-}
-
-/// What has become of a [`MigratingVm`], according to KubeVirt. Each result is final.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum VmResult {
-    /// It has reached the target, wherever it is now.
-    Migrated,
-    Failed,
-    /// It has ended before it reached the target.
-    Stopped,
-    /// The objects that could tell are gone.
-    Unknown,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

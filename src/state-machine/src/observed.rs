@@ -1,33 +1,7 @@
 //! What the proposer of a command saw in Kubernetes. It is part of the command, so that every replica decides the same.
 
 use serde::{Deserialize, Serialize};
-
-use crate::is_default;
-use crate::migration::MigratingVm;
-
-/// Longest free text in the ledger, in characters.
-pub const MAX_TEXT_CHARS: usize = 256;
-
-/// Keeps the first [`MAX_TEXT_CHARS`] characters.
-pub fn truncate(mut text: String) -> String {
-    if let Some((end, _)) = text.char_indices().nth(MAX_TEXT_CHARS) {
-        text.truncate(end);
-    }
-    text
-}
-
-/// Whether the VM that uses a volume migrates. It matters only for a second node; see [`second_node`](crate::second_node()).
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum VmiObservation {
-    /// There is no KubeVirt, or the pods are not all of one VM: a second node is admitted, unless `other_users` forbids it.
-    #[default]
-    NotJudged,
-    /// It migrates from the node that has the volume to the requested one.
-    Migrating,
-    /// It does not migrate there, or that is not known: a second node is refused until the first one is proven to be
-    /// disconnected.
-    NotMigrating,
-}
+use types::{MigratingVm, VmiObservation, is_default, truncate};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -91,6 +65,8 @@ impl OffProof {
 
 #[cfg(test)]
 mod tests {
+    use types::MAX_TEXT_CHARS;
+
     use super::*;
 
     #[test]

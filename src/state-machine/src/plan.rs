@@ -4,14 +4,14 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use crate::appliance::ApplianceName;
-use crate::ids::{ByteSize, NodeId, Nqn, VolumeId};
-use crate::snapshot::{CopySource, Snapshot, SnapshotId, SnapshotPhase};
-use crate::state::State;
-use crate::trash::TrashLabel;
-use crate::volume::{
-    AttachmentPhase, Generation, Problem, ProblemKind, Volume, VolumeParameters, VolumePhase,
+use types::{
+    ApplianceName, ByteSize, CopySource, Generation, NodeId, Nqn, SnapshotId, TrashLabel, VolumeId,
+    VolumeParameters,
 };
+
+use crate::snapshot::{Snapshot, SnapshotPhase};
+use crate::state::State;
+use crate::volume::{AttachmentPhase, Problem, ProblemKind, Volume, VolumePhase};
 
 /// A step on the appliance. The leader proposes its outcome as a command.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,27 +1,9 @@
 //! What the ledger knows about an appliance's pool: its ID, and what the leader found wrong there.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
+use types::{Finding, Severity, SnapshotId, VolumeId};
 
-use crate::ids::{IdError, VolumeId, check_name, string_id};
-use crate::snapshot::SnapshotId;
 use crate::state::State;
-
-/// Longest ID of a pool or a cluster, in bytes.
-const MAX_ID_BYTES: usize = 64;
-
-string_id!(
-    /// The ID that a pool keeps for its whole life, also when it is copied to another disk.
-    PoolId,
-    |text| check_name(text, MAX_ID_BYTES)
-);
-
-string_id!(
-    /// The ID that the replicas choose when they form a cluster.
-    ClusterId,
-    |text| check_name(text, MAX_ID_BYTES)
-);
 
 /// What a finding is about.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -52,31 +34,6 @@ impl Topic {
             Self::Pair => "pair",
         }
     }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Severity {
-    /// Volumes work, with a risk.
-    Warning,
-    Error,
-}
-
-impl Severity {
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Warning => "warning",
-            Self::Error => "error",
-        }
-    }
-}
-
-/// Something wrong on the appliance that the leader cannot repair. No decision depends on it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Finding {
-    pub severity: Severity,
-    /// What is wrong, and the remedy.
-    pub message: String,
 }
 
 impl State {

@@ -4,12 +4,10 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-
-use crate::appliance::ApplianceName;
-use crate::ids::{BootId, ByteSize, NodeId, Nqn, VolumeId};
-use crate::pool::PoolId;
-use crate::snapshot::{SnapshotId, Source};
-use crate::volume::Generation;
+use types::{
+    ApplianceName, BootId, ByteSize, Generation, NodeId, NotWritable, Nqn, PoolId, SnapshotId, Source,
+    VolumeId,
+};
 
 /// The response to an [`crate::Entry`]. `format/messages.rs` has its encoding.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -175,10 +173,7 @@ pub enum Refusal {
         "node {node} was found dead, and gets no volume until it has returned and cleaned up; see `kubectl rds nodes`"
     )]
     BeingRecovered { node: NodeId },
-    #[error(
-        "volume {volume} was restored as ReadOnlyMany, and has no space for writes; clone it into a claim with another \
-         access mode"
-    )]
+    #[error("{}", NotWritable(volume))]
     ReadOnly { volume: VolumeId },
     #[error(
         "the replacements of deleted pods keep coming to node {node}; remove their nodeName, or their toleration of its taint"

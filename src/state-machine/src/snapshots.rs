@@ -4,8 +4,9 @@ use std::ops::Deref;
 
 use rpds::{RedBlackTreeMapSync as Map, RedBlackTreeSetSync as Set};
 use serde::{Deserialize, Serialize};
+use types::SnapshotId;
 
-use crate::snapshot::{Snapshot, SnapshotId, SnapshotPhase};
+use crate::snapshot::{Snapshot, SnapshotPhase};
 
 type All = Map<SnapshotId, Snapshot>;
 

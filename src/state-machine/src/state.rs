@@ -3,18 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
+use types::{ApplianceName, BootId, Generation, NodeId, Nqn, VolumeId, is_default};
 
-use crate::appliance::{ApplianceName, Appliances, Lists};
+use crate::appliance::{Appliances, Lists};
 use crate::conflict::Machines;
 use crate::dead_nodes::DeadNodes;
 use crate::history::HISTORY_KEPT;
-use crate::ids::{BootId, NodeId, Nqn, VolumeId};
 use crate::import::Import;
-use crate::is_default;
 use crate::migration::{ENDED_MIGRATIONS_KEPT, EndedMigration, MigrationId, MigrationOutcome};
 use crate::snapshot::{Copies, Snapshot};
 use crate::version::FIRST_VERSION;
-use crate::volume::{Connection, Generation, LedgerTime, Problem, ProblemKind, Volume, VolumePhase};
+use crate::volume::{Connection, LedgerTime, Problem, ProblemKind, Volume, VolumePhase};
 use crate::volumes::Volumes;
 
 /// Abandoned operations that are kept for the callers that wait for them.

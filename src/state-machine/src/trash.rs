@@ -1,29 +1,8 @@
-//! What goes into a server's trash with a volume, so that it can come back without this ledger. No rule reads any of it.
+//! The label with which a deleted volume goes into a server's trash. No rule reads any of it.
 
-use serde::{Deserialize, Serialize};
+use types::TrashLabel;
 
-use crate::volume::{Volume, VolumeParameters};
-
-/// The claim of a volume that is being deleted, as its PersistentVolume describes it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct FormerClaim {
-    pub namespace: String,
-    pub name: String,
-    pub class: String,
-    pub access_modes: Vec<String>,
-    pub is_block: bool,
-    pub mount_options: Vec<String>,
-}
-
-/// Pools store it as JSON, so a name never changes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TrashLabel {
-    pub parameters: VolumeParameters,
-    pub claim: Option<FormerClaim>,
-    /// See [`Volume::last_vm`].
-    pub vm: Option<String>,
-}
+use crate::volume::Volume;
 
 impl Volume {
     pub(crate) fn trash_label(&self) -> TrashLabel {
@@ -39,7 +18,8 @@ impl Volume {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use types::FormerClaim;
+
     use crate::testing::*;
     use crate::{Command, Observed, Refusal, Response, TRASH_VERSION};
 

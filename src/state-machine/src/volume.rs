@@ -1,31 +1,16 @@
 //! Volumes and their attachments.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use types::{
+    ApplianceName, AttachmentMode, ByteSize, FormerClaim, Generation, NodeId, NodeMoment, Source, VolumeId,
+    VolumeName, VolumeParameters, is_default,
+};
 
-use crate::access::{AttachmentMode, FsType};
-use crate::appliance::ApplianceName;
 use crate::departures::Departures;
 use crate::history::{Detachment, Record};
-use crate::ids::{AppliancePath, BootId, ByteSize, HostAddress, NodeId, VolumeId, VolumeName};
-use crate::io_limits::IoLimits;
-use crate::is_default;
-use crate::migration::{DEFAULT_MIGRATION_TIMEOUT_SECONDS, Migration};
-use crate::mkfs::MkfsOptions;
-use crate::snapshot::Source;
-use crate::trash::FormerClaim;
-
-/// The default of `ctrlLossTmo`, in seconds: never. A restart of the appliance must not cause I/O errors in every guest, and
-/// a revoked volume is disconnected anyway.
-pub const DEFAULT_CTRL_LOSS_TMO_SECONDS: i32 = -1;
-/// The default of `fastIoFailTmo`, in seconds: never, for the same reason.
-pub const DEFAULT_FAST_IO_FAIL_TMO_SECONDS: i32 = -1;
-/// The default of `reconnectDelay`, in seconds.
-pub const DEFAULT_RECONNECT_DELAY_SECONDS: u32 = 5;
-/// The default of `keepAliveTmo`, in seconds.
-pub const DEFAULT_KEEP_ALIVE_TMO_SECONDS: u32 = 5;
+use crate::migration::Migration;
 
 /// The ledger's time: milliseconds since the ledger was created. Only log entries advance it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -39,23 +24,6 @@ impl LedgerTime {
     /// 0 if `earlier` is not earlier.
     pub fn millis_since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
-    }
-}
-
-/// An increasing number: each operation on a volume and each attachment gets the next one.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Generation(pub u64);
-
-impl Generation {
-    /// The [`crate::State::epoch`] in which it was given out.
-    pub fn epoch(self) -> u64 {
-        self.0 >> u32::BITS
-    }
-}
-
-impl fmt::Display for Generation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0)
     }
 }
 
@@ -83,89 +51,6 @@ pub struct Problem {
     pub kind: ProblemKind,
     /// One sentence, without secrets.
     pub message: String,
-}
-
-/// The parameters of the StorageClass, with defaults. Only the I/O limits change once a node has used the volume.
-///
-/// Every volume of a snapshot repeats the encoded names, so they are short.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct VolumeParameters {
-    /// Directory of the backing file on the appliance (`volumePath`).
-    #[serde(rename = "path")]
-    pub volume_path: AppliancePath,
-    /// The appliance's storage address (`nvmeAddress`).
-    #[serde(rename = "addr")]
-    pub nvme_address: HostAddress,
-    /// Its NVMe/TCP port (`nvmePort`).
-    #[serde(rename = "port")]
-    pub nvme_port: u16,
-    /// File system for filesystem volumes (`fsType`).
-    #[serde(rename = "fs")]
-    pub fs_type: FsType,
-    /// Options of `mkfs` beside the driver's own (`mkfsOptions`).
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub mkfs_options: Option<MkfsOptions>,
-    /// Seconds until the kernel removes a lost NVMe controller; -1 means never (`ctrlLossTmo`).
-    #[serde(rename = "loss")]
-    pub ctrl_loss_tmo_seconds: i32,
-    /// Seconds until I/O to a lost NVMe controller fails; -1 means never (`fastIoFailTmo`).
-    #[serde(rename = "fail")]
-    pub fast_io_fail_tmo_seconds: i32,
-    /// Seconds between reconnects (`reconnectDelay`).
-    #[serde(rename = "delay")]
-    pub reconnect_delay_seconds: u32,
-    /// Seconds of the NVMe keep-alive timer (`keepAliveTmo`).
-    #[serde(rename = "alive")]
-    pub keep_alive_tmo_seconds: u32,
-    /// I/O queues of a connection (`nrIoQueues`); `None` means the node's default.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub nr_io_queues: Option<u32>,
-    /// Seconds until a migration is overdue (`migrationTimeoutSeconds`).
-    #[serde(rename = "timeout")]
-    pub migration_timeout_seconds: u32,
-    /// Whether a second node is refused if pods of more than one VM use the volume (`sameVmCheck`).
-    #[serde(rename = "same_vm")]
-    pub same_vm_check: bool,
-    /// Whether the appliance writes each block before a node can use it (`preallocated`).
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub is_preallocated: bool,
-    /// Seconds between two trims of the mounted file system (`trimIntervalSeconds`); 0 means never.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub trim_interval_seconds: u32,
-    /// Seconds for which a server keeps the deleted volume (`trashSeconds`); `None` means the default.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub trash_seconds: Option<u32>,
-    /// Restored from a snapshot only to be read, so the appliance reserves no space for writes. The claim's access mode
-    /// decides this, not its class.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub is_read_only: bool,
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub io_limits: IoLimits,
-}
-
-impl VolumeParameters {
-    pub fn with_defaults(volume_path: AppliancePath, nvme_address: HostAddress, nvme_port: u16) -> Self {
-        Self {
-            volume_path,
-            nvme_address,
-            nvme_port,
-            fs_type: FsType::default(),
-            mkfs_options: None,
-            ctrl_loss_tmo_seconds: DEFAULT_CTRL_LOSS_TMO_SECONDS,
-            fast_io_fail_tmo_seconds: DEFAULT_FAST_IO_FAIL_TMO_SECONDS,
-            reconnect_delay_seconds: DEFAULT_RECONNECT_DELAY_SECONDS,
-            keep_alive_tmo_seconds: DEFAULT_KEEP_ALIVE_TMO_SECONDS,
-            nr_io_queues: None,
-            migration_timeout_seconds: DEFAULT_MIGRATION_TIMEOUT_SECONDS,
-            same_vm_check: true,
-            is_preallocated: false,
-            trim_interval_seconds: 0,
-            trash_seconds: None,
-            is_read_only: false,
-            io_limits: IoLimits::default(),
-        }
-    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -311,15 +196,6 @@ pub enum Connection {
     /// Two machines with the node's name may be connected, so a report of one is no proof: both have to be off. From cluster
     /// version 6 on.
     Contested,
-}
-
-/// The time on a node, by its boot-time clock. It orders the node's reports about a volume, so that a delayed one changes
-/// nothing.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct NodeMoment {
-    pub boot: BootId,
-    pub since_boot_ns: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

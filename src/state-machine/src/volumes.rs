@@ -8,9 +8,8 @@ use std::fmt;
 use std::ops::{Bound, Index};
 
 use rpds::{RedBlackTreeMapSync as Map, RedBlackTreeSetSync as Set};
+use types::{ApplianceName, NodeId, VolumeId};
 
-use crate::appliance::ApplianceName;
-use crate::ids::{NodeId, VolumeId};
 use crate::volume::{Attachment, AttachmentPhase, Volume, VolumePhase};
 
 /// All lists are in the order of the IDs.

@@ -2,7 +2,7 @@
 //! command.
 #![no_main]
 
-use state_machine::{AppliancePath, HostAddress, NodeId, Nqn, VolumeId, VolumeName};
+use types::{AppliancePath, HostAddress, NodeId, Nqn, VolumeId, VolumeName};
 
 fn assert_harmless(text: &str, punctuation: &str) {
     assert!(text.chars().all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c)));

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use types::{BootId, NodeId, VolumeId};
+
 use crate::conflict::{BESIDE_RENEWED_MS, CONFLICT_BOOTS, CONFLICT_SILENCE_MS, Conflict, ReplacedBoot};
 use crate::history::Fact;
-use crate::ids::{BootId, NodeId, VolumeId};
 use crate::response::{Refusal, Response};
 use crate::state::State;
 use crate::volume::{Attachment, AttachmentPhase, Connection, Republish, VolumePhase};

@@ -1,13 +1,12 @@
 //! Cuts are recorded before the appliance is asked, and cannot be taken back: the export may be gone already.
 
-use crate::appliance::ApplianceName;
+use types::{ApplianceName, Generation, NodeId, VolumeId, truncate};
+
 use crate::cut::CutReason;
 use crate::history::{DetachCause, Detachment};
-use crate::ids::{NodeId, VolumeId};
-use crate::observed::truncate;
 use crate::response::{Refusal, Response};
 use crate::state::State;
-use crate::volume::{AttachmentPhase, ForceDetachCause, Generation, Problem, VolumePhase};
+use crate::volume::{AttachmentPhase, ForceDetachCause, Problem, VolumePhase};
 
 use super::publish::gone;
 

@@ -1,12 +1,13 @@
 //! The commands of a dead node's recovery.
 
-use crate::dead_nodes::{DeathProof, Recovery, Workload};
+use types::{Generation, NodeId, VolumeId, Workload};
+
+use crate::dead_nodes::{DeathProof, Recovery};
 use crate::history::{DetachCause, Detachment};
-use crate::ids::{NodeId, VolumeId};
 use crate::observed::OffProof;
 use crate::response::{Refusal, Response};
 use crate::state::State;
-use crate::volume::{ForceDetachCause, Generation};
+use crate::volume::ForceDetachCause;
 
 /// A pod that is bound to its node comes back there after each deletion. One that was scheduled just before the taint does so once.
 const MAX_WORKLOADS_OF_A_VOLUME: usize = 3;

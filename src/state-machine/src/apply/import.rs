@@ -2,16 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::access::AttachmentMode;
-use crate::appliance::ApplianceName;
+use types::{ApplianceName, AttachmentMode, Generation, NodeId, SnapshotId, Source, VolumeId};
+
 use crate::command::Command;
 use crate::history::{DetachCause, Detachment, Fact};
-use crate::ids::{NodeId, VolumeId};
 use crate::import::Import;
 use crate::response::{Refusal, Response};
-use crate::snapshot::{SnapshotId, Source};
 use crate::state::State;
-use crate::volume::{Attachment, AttachmentPhase, Connection, Generation, Republish, VolumePhase};
+use crate::volume::{Attachment, AttachmentPhase, Connection, Republish, VolumePhase};
 
 use super::publish::gone;
 use super::recover::not_empty;

@@ -1,9 +1,9 @@
 //! Overdue migrations.
 
+use types::{VolumeId, truncate};
+
 use crate::history::Fact;
-use crate::ids::VolumeId;
 use crate::migration::{MigrationId, MigrationPhase, ReapDecision};
-use crate::observed::truncate;
 use crate::response::{Refusal, Response};
 use crate::state::State;
 use crate::volume::{Attachment, AttachmentPhase, ForceDetachCause};

@@ -4,6 +4,7 @@ mod conflict;
 mod cut;
 mod dead_node;
 mod import;
+mod io_limits;
 mod migration;
 mod node;
 mod off;

@@ -1,9 +1,10 @@
 //! Messages of the nodes: registrations, requests to connect, reports that a volume is disconnected.
 
-use crate::ids::{BootId, NodeId, Nqn, VolumeId};
+use types::{BootId, Generation, NodeId, NodeMoment, Nqn, VolumeId};
+
 use crate::response::{Refusal, Response};
 use crate::state::{Node, State};
-use crate::volume::{Attachment, AttachmentPhase, Connection, Generation, NodeMoment};
+use crate::volume::{Attachment, AttachmentPhase, Connection};
 
 use super::publish::gone;
 

@@ -1,11 +1,12 @@
 //! Nodes that are proven to be off by another source than their own report.
 
+use types::{Generation, NodeId, VolumeId};
+
 use crate::history::{DetachCause, Detachment};
-use crate::ids::{NodeId, VolumeId};
 use crate::observed::OffProof;
 use crate::response::{Refusal, Response};
 use crate::state::State;
-use crate::volume::{ForceDetachCause, Generation, Volume};
+use crate::volume::{ForceDetachCause, Volume};
 
 impl State {
     /// Frees the node's attachments up to a generation, also the last one of a volume. Later attachments are newer than the

@@ -1,11 +1,9 @@
 //! The outcome of a migration. KubeVirt's result decides it, and may come before or after the detachment.
 
+use types::{MigratingVm, NodeId, VmResult, VolumeId, truncate};
+
 use crate::history::Fact;
-use crate::ids::{NodeId, VolumeId};
-use crate::migration::{
-    EndedMigration, MigratingVm, Migration, MigrationId, MigrationOutcome, MigrationPhase, VmResult,
-};
-use crate::observed::truncate;
+use crate::migration::{EndedMigration, Migration, MigrationId, MigrationOutcome, MigrationPhase};
 use crate::state::State;
 use crate::volume::Volume;
 

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 
 use planted::Bug;
 
-use crate::access::AttachmentMode;
-use crate::ids::NodeId;
+use types::{AttachmentMode, NodeId};
+
 use crate::volume::{Attachment, AttachmentPhase, Volume};
 
 /// The volume as a publish to `node` sees it. Without `--cfg planted` that is always the volume itself.

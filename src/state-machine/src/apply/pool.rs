@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use crate::appliance::ApplianceName;
+use types::{
+    ApplianceName, ByteSize, Finding, Generation, HostAddress, Pair, PairChange, PoolId, Source, VolumeId,
+};
+
 use crate::history::Fact;
-use crate::ids::{ByteSize, HostAddress, VolumeId};
-use crate::pair::{Pair, PairChange};
-use crate::pool::{Finding, PoolId, Topic};
+use crate::pool::Topic;
 use crate::response::{Refusal, Response};
-use crate::snapshot::Source;
 use crate::state::State;
-use crate::volume::{Generation, VolumePhase};
+use crate::volume::VolumePhase;
 
 impl State {
     pub(super) fn list_appliances(&mut self, replica: String, names: BTreeSet<ApplianceName>) -> Response {

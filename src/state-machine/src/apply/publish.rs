@@ -1,16 +1,19 @@
 //! Publish, by the table in docs/design.md, and the executor's results about the export.
 
-use crate::access::{AccessType, AttachmentMode};
+use types::{
+    AccessType, AttachmentMode, Generation, MAX_MIGRATION_TIMEOUT_SECONDS, MigratingVm, NodeId,
+    VmiObservation, VolumeId,
+};
+
 use crate::history::{Detachment, Fact, MOVED_TO};
-use crate::ids::{NodeId, VolumeId};
-use crate::migration::{MAX_MIGRATION_TIMEOUT_SECONDS, MigratingVm, Migration, MigrationId, MigrationPhase};
-use crate::observed::{Observed, VmiObservation};
+use crate::migration::{Migration, MigrationId, MigrationPhase};
+use crate::observed::Observed;
 use crate::response::{Refusal, Response};
 use crate::state::State;
 use crate::version::{IMPORT_VERSION, POOL_VERSION, TRASH_VERSION};
 use crate::volume::{
-    Attachment, AttachmentPhase, Connection, ForceDetachCause, Generation, LedgerTime, Problem, Republish,
-    Volume, VolumePhase,
+    Attachment, AttachmentPhase, Connection, ForceDetachCause, LedgerTime, Problem, Republish, Volume,
+    VolumePhase,
 };
 
 use super::planted_bugs::seen_by_publish;
@@ -397,9 +400,9 @@ pub(super) fn gone(volume: &VolumeId, node: &NodeId, generation: Generation, rea
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::access::{AccessMode, FsType};
     use crate::command::Command;
     use crate::testing::*;
+    use types::{AccessMode, FsType};
 
     const BLOCK_RWO: AttachmentMode =
         AttachmentMode { access_mode: AccessMode::SingleNodeWriter, ..BLOCK_RWX };

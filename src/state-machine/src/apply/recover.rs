@@ -1,14 +1,14 @@
 //! Restoring a backup, and importing volumes from the appliance. A backup is no proof: every node with an attachment may be
 //! connected until it reports otherwise.
 
+use types::{Generation, VmResult, VolumeId, truncate};
+
 use crate::history::Fact;
-use crate::ids::VolumeId;
-use crate::migration::{MigrationPhase, VmResult};
-use crate::observed::truncate;
+use crate::migration::MigrationPhase;
 use crate::response::{Refusal, Response};
 use crate::state::{Node, RestoreProgress, State};
 use crate::version::IMPORT_VERSION;
-use crate::volume::{AttachmentPhase, Connection, Generation, Problem, ProblemKind, Republish, Volume};
+use crate::volume::{AttachmentPhase, Connection, Problem, ProblemKind, Republish, Volume};
 
 impl State {
     pub(super) fn raise_epoch(&mut self, epoch: u32) -> Response {

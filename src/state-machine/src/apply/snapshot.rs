@@ -3,15 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use crate::appliance::ApplianceName;
-use crate::ids::{ByteSize, VolumeId};
-use crate::response::{Refusal, Response};
-use crate::snapshot::{
-    MAX_GROUP_VOLUMES, Positions, Snapshot, SnapshotContent, SnapshotId, SnapshotPhase, Source,
+use types::{
+    ApplianceName, ByteSize, Generation, MAX_GROUP_VOLUMES, SnapshotContent, SnapshotId, Source, VolumeId,
 };
+
+use crate::response::{Refusal, Response};
+use crate::snapshot::{Positions, Snapshot, SnapshotPhase};
 use crate::state::{FAILURES_KEPT, State};
 use crate::version::{GROWING_SOURCE_VERSION, POOL_VERSION};
-use crate::volume::{Generation, Problem, Volume, VolumePhase};
+use crate::volume::{Problem, Volume, VolumePhase};
 
 impl State {
     pub(super) fn create_snapshot(

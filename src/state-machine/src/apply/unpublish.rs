@@ -1,8 +1,9 @@
 //! Unpublish: an attachment is revoked first, and freed when its node is proven to be disconnected.
 
+use types::{NodeId, VolumeId};
+
 use crate::command::Command;
 use crate::history::{BY_UNPUBLISH, DetachCause, Detachment, Fact};
-use crate::ids::{NodeId, VolumeId};
 use crate::migration::Migration;
 use crate::response::{Refusal, Response};
 use crate::state::State;

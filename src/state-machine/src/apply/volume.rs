@@ -1,15 +1,13 @@
 //! Creation, expansion and deletion: the requests, and the results that the executor proposes.
 
+use types::{ByteSize, FormerClaim, Generation, Source, VolumeId, VolumeName, VolumeParameters};
+
 use crate::history::Fact;
-use crate::ids::{ByteSize, VolumeId, VolumeName};
-use crate::io_limits::IoLimitChanges;
 use crate::pool::Topic;
 use crate::response::{Refusal, Response};
-use crate::snapshot::Source;
 use crate::state::{Failure, State};
-use crate::trash::FormerClaim;
 use crate::version::GROWING_SOURCE_VERSION;
-use crate::volume::{Generation, Problem, ProblemKind, Volume, VolumeParameters, VolumePhase};
+use crate::volume::{Problem, ProblemKind, Volume, VolumePhase};
 
 impl State {
     /// `wanted` is a new volume with the least size that will do.
@@ -154,22 +152,6 @@ impl State {
             VolumePhase::Creating { .. } | VolumePhase::Ready | VolumePhase::Deleting => {
                 Err(stale(id, generation))
             }
-        }
-    }
-
-    pub(super) fn change_io_limits(
-        &mut self,
-        id: &VolumeId,
-        changes: &IoLimitChanges,
-    ) -> Result<Response, Refusal> {
-        let volume =
-            self.volumes.get_mut(id).ok_or_else(|| Refusal::VolumeNotFound { volume: id.clone() })?;
-        match volume.phase {
-            VolumePhase::Ready | VolumePhase::Expanding { .. } => {
-                volume.parameters.io_limits = volume.parameters.io_limits.with(changes);
-                Ok(Response::Done)
-            }
-            VolumePhase::Creating { .. } | VolumePhase::Deleting => Err(volume.busy()),
         }
     }
 
@@ -371,10 +353,10 @@ fn stale(volume: &VolumeId, generation: Generation) -> Refusal {
 mod tests {
     use super::*;
     use crate::command::Command;
-    use crate::ids::HostAddress;
     use crate::plan::StepKind;
     use crate::state::OperationStatus;
     use crate::testing::*;
+    use types::HostAddress;
 
     fn step(ledger: &Ledger) -> Option<StepKind> {
         ledger.steps().pop().map(|step| step.kind)

@@ -6,9 +6,10 @@
 
 use std::collections::VecDeque;
 
+use types::NodeId;
+
 use crate::departures::Departures;
 use crate::history::{BY_UNPUBLISH, DetachCause, Fact, MOVED_TO, PROVEN_OFF, Record};
-use crate::ids::NodeId;
 use crate::state::{RestoreProgress, State};
 use crate::version::NAMED_VERSION;
 use crate::volume::{Attachment, ForceDetachCause, ProblemKind, Republish, Volume, VolumePhase};

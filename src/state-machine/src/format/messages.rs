@@ -8,6 +8,7 @@ use std::fmt;
 
 use rmp_serde::{decode, encode};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use types::{BootId, ByteSize, Generation, NodeId, Nqn, SnapshotId, VolumeId, VolumeName};
 
 use super::frozen::{Frozen, frozen, live};
 use super::named::{Message, Named};
@@ -16,9 +17,7 @@ use super::v2::{AttachmentMode, NodeMoment, Problem, ReapDecision, Volume, Volum
 use super::v6::{SnapshotContent, Source};
 use super::v7;
 use crate::version::{NAMED_ONLY_VERSION, check_version};
-use crate::{
-    BootId, ByteSize, Entry, Generation, MigrationId, NodeId, Nqn, SnapshotId, State, VolumeId, VolumeName,
-};
+use crate::{Entry, MigrationId, State};
 
 /// How a command or a response is written. Every replica of this program reads both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,13 +8,13 @@ use std::fmt;
 use serde::de::{MapAccess, Visitor};
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use types::{
+    AppliancePath, BootId, ByteSize, Generation, HostAddress, MkfsOptions, NodeId, Nqn, VolumeId, VolumeName,
+};
 
 use super::frozen::{Frozen, frozen, live};
 use super::state::does_not_fit;
-use crate::{
-    AppliancePath, BootId, ByteSize, Generation, HostAddress, LedgerTime, MigrationId, MkfsOptions, NodeId,
-    Nqn, VolumeId, VolumeName,
-};
+use crate::{LedgerTime, MigrationId};
 
 /// What follows the cluster version.
 #[derive(Serialize, Deserialize)]

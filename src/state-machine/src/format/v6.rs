@@ -4,10 +4,11 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
+use types::{BootId, ByteSize, Generation, NodeId, SnapshotId, VolumeId};
 
 use super::frozen::{Frozen, frozen, live};
 use super::v2::{Attachment, Problem};
-use crate::{BootId, ByteSize, Generation, LedgerTime, NodeId, SnapshotId, VolumeId};
+use crate::LedgerTime;
 
 /// A piece of a backup of version 1 has none of the fields.
 #[derive(Default, Serialize, Deserialize)]

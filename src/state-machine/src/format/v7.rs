@@ -3,11 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use super::frozen::{Frozen, frozen, live};
-use crate::{
-    ApplianceName, AttachmentMode, ByteSize, Generation, NodeId, Observed, SnapshotId, Source, VolumeId,
-    VolumeName, VolumeParameters, is_default,
+use types::{
+    ApplianceName, AttachmentMode, ByteSize, Generation, NodeId, SnapshotId, Source, VolumeId, VolumeName,
+    VolumeParameters, is_default,
 };
+
+use super::frozen::{Frozen, frozen, live};
+use crate::Observed;
 
 frozen! {
     #[serde(deny_unknown_fields)]

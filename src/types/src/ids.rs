@@ -9,12 +9,11 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use uuid::Uuid;
 
-use crate::appliance::ApplianceName;
+use crate::order::Generation;
+use crate::pool::ApplianceName;
 
 /// The start of the host NQNs that are derived for appliances. Servers store them, so it never changes.
 const HOST_PREFIX: &str = "nqn.2026-12.io.srvlab.csi.rds:host";
-
-use crate::volume::Generation;
 
 /// Longest volume id and CSI volume name, in bytes (CSI 1.12, "Size Limits").
 pub const MAX_VOLUME_ID_BYTES: usize = 128;

@@ -5,8 +5,22 @@
 
 use std::collections::BTreeSet;
 
+use serde::{Deserialize, Serialize};
+
 use crate::ids::NodeId;
-use crate::observed::VmiObservation;
+
+/// Whether the VM that uses a volume migrates. It matters only for a second node; see [`second_node()`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VmiObservation {
+    /// There is no KubeVirt, or the pods are not all of one VM: a second node is admitted, unless `other_users` forbids it.
+    #[default]
+    NotJudged,
+    /// It migrates from the node that has the volume to the requested one.
+    Migrating,
+    /// It does not migrate there, or that is not known: a second node is refused until the first one is proven to be
+    /// disconnected.
+    NotMigrating,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VmView {
@@ -74,7 +88,10 @@ impl SecondNode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::node;
+
+    fn node(name: &str) -> NodeId {
+        NodeId::parse(name).unwrap()
+    }
 
     fn vm(runs_on: Option<&str>, targets: &[&str]) -> VmView {
         VmView::One(VmFacts {
