@@ -19,7 +19,7 @@ use super::server::{Files, Server};
 use crate::check::{Outcome, ok, warning};
 use crate::config::ServerConfig;
 use crate::nvmet::Nvmet;
-use crate::platform::Platform;
+use crate::system::System;
 use crate::tool::tool;
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -48,7 +48,7 @@ pub fn await_start(config: &ServerConfig) -> io::Result<()> {
 
 /// Whether the kernel's target has DH-HMAC-CHAP.
 pub fn can_authenticate(config: &ServerConfig) -> io::Result<bool> {
-    Ok(Nvmet::open(config, &Platform::of(config))?.can_authenticate()?)
+    Ok(Nvmet::open(config, &System::of(config))?.can_authenticate()?)
 }
 
 /// Whether this server has the pool mounted. The standby cannot read it.

@@ -22,7 +22,7 @@ use tempfile::NamedTempFile;
 use super::server::Files;
 use crate::config::ServerConfig;
 use crate::durable::{self, at, if_there};
-use crate::platform::Hold;
+use crate::system::Hold;
 
 /// The name of the note's file.
 pub const NOTE: &str = "note.json";

@@ -15,7 +15,7 @@ use super::drbd::Drbd;
 use super::files::{Item, Mark};
 use super::verify::BlockOwner;
 use crate::config::ServerConfig;
-use crate::platform::Hold;
+use crate::system::Hold;
 
 /// What the service and the operator's commands share.
 pub struct Server {

@@ -36,8 +36,8 @@ use crate::pair::files::{METADATA, Mark, PairFiles, RUNTIME_DIRECTORY};
 use crate::pair::requests;
 use crate::pair::server::{Blocks, DrbdDriver, LocalDisk, Mount, Network, PoolService, Server};
 use crate::pair::verify::BlockOwner;
-use crate::platform::Platform;
 use crate::pool::Pool;
+use crate::system::System;
 use crate::tool::{tool, tool_within};
 use crate::witness::Witness;
 use crate::{admission, firewall};
@@ -135,11 +135,11 @@ impl Linux {
     }
 
     fn nvmet(&self) -> io::Result<Nvmet> {
-        Ok(Nvmet::open(&self.config, &Platform::of(&self.config))?)
+        Ok(Nvmet::open(&self.config, &System::of(&self.config))?)
     }
 
     fn witness(&self) -> Witness {
-        Witness::of(&self.config, &Platform::of(&self.config))
+        Witness::of(&self.config, &System::of(&self.config))
     }
 }
 

@@ -15,7 +15,7 @@ use super::compare::{BLOCK, CHUNK, MAX_SUMS, Sum, units};
 use super::reader::Reader;
 use crate::pair::background::Job;
 use crate::pair::{Files, Item, Mark, Server};
-use crate::platform::Hold;
+use crate::system::Hold;
 
 /// The most blocks whose data one answer has.
 pub(super) const MAX_DATA_BLOCKS: usize = 32;
