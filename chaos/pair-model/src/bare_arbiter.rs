@@ -2,7 +2,7 @@
 //! are the cluster of this package's tests.
 
 use appliance::pair::{Order, Report, Seen, Situation};
-use state_machine::{ClusterId, Pair};
+use types::{ClusterId, Pair};
 
 use crate::cluster::{Input, Output, TICK};
 use crate::world::SECOND;

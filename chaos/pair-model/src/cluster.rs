@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use appliance::pair::{Order, Report, Request};
-use state_machine::{Pair, PairChange};
+use types::{Pair, PairChange};
 
 use crate::bare_arbiter::BareArbiter;
 use crate::faults::{FAULTS, Pace};

@@ -3,7 +3,7 @@
 //! This crate follows `drivers/block/drbd/` of Linux 6.12: `drbd_nl.c`, `drbd_receiver.c`, `drbd_req.c` and `drbd_worker.c`.
 
 use appliance::pair::{Disk, Facts, Link};
-use state_machine::Incarnation;
+use types::Incarnation;
 
 use crate::blocks::{BlockSet, Blocks};
 use crate::generations::Generations;

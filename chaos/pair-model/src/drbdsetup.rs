@@ -3,8 +3,8 @@
 use std::io;
 
 use appliance::pair::{Disk, Link};
-use state_machine::Incarnation;
 use storage_server::pair::{Blocks, DrbdDriver, Files, Item, LocalDisk, Mark};
+use types::Incarnation;
 
 use crate::blocks::{BAD_BLOCK_AT, BlockSet, DISK_BYTES};
 use crate::cluster::duration_of;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use appliance::pair::{Link, Request};
-use state_machine::PairPhase;
+use types::PairPhase;
 
 use crate::blocks::{BLOCKS, SPACING_BYTES};
 use crate::programs::Command;

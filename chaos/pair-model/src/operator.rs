@@ -1,7 +1,7 @@
 //! An operator's requests.
 
 use appliance::pair::{Disk, Order, Request, STUCK_REQUEST};
-use state_machine::{PairPhase, Side};
+use types::{PairPhase, Side};
 
 use crate::programs::Command;
 use crate::world::{SECOND, World};

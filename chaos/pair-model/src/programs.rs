@@ -6,11 +6,11 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 
 use appliance::pair::Report;
-use state_machine::Side;
 use storage_server::ServerConfig;
 use storage_server::pair::{Message, Messages, PairConfig, Server, Worker, repair_on};
 use tasks::{block_for, now};
 use tokio::sync::oneshot;
+use types::Side;
 
 use crate::blocks::BAD_BLOCK_AT;
 use crate::cluster::TICK;

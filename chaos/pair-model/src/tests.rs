@@ -7,8 +7,8 @@ use std::io;
 use std::sync::{Arc, mpsc};
 
 use appliance::pair::{Disk, Link};
-use state_machine::Incarnation;
 use storage_server::pair::DrbdDriver;
+use types::Incarnation;
 
 use crate::blocks::BLOCKS;
 use crate::drbd::Kernel;

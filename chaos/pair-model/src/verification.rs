@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use appliance::pair::{Report, Writing};
 use serde_json::Value;
-use state_machine::PairPhase;
+use types::PairPhase;
 
 use crate::blocks::BAD_BLOCK_AT;
 use crate::world::{SECOND, World};

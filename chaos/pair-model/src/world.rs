@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use appliance::pair::Note;
-use state_machine::{ClusterId, Pair, PairPhase, Side};
+use types::{ClusterId, Pair, PairPhase, Side};
 
 use crate::bare_arbiter::BareArbiter;
 use crate::cluster::{Cluster, Output, duration_of};

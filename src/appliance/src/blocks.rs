@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use state_machine::{SnapshotId, VolumeId};
+use types::{SnapshotId, VolumeId};
 
 /// Where a volume's data in one snapshot may differ from that in another one.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use state_machine::{Generation, HostKey, NodeId, Nqn, VolumeId};
+use types::{Generation, HostKey, NodeId, Nqn, VolumeId};
 
 /// A node, as the appliance identifies it.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 //! clusters or two pools apart.
 
 use serde::{Deserialize, Serialize};
-use state_machine::{ClusterId, PoolId};
+use types::{ClusterId, PoolId};
 
 use crate::error::BackendError;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use state_machine::{Finding, Generation, NodeId, SnapshotId, VolumeId};
+use types::{Finding, Generation, NodeId, SnapshotId, VolumeId};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Inventory {

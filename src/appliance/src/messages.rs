@@ -4,10 +4,10 @@ use std::error::Error;
 use std::time::Duration;
 
 use proto::storage::v1;
-use state_machine::{
+use tonic::{Code, Status};
+use types::{
     AppliancePath, ClusterId, Finding, Generation, IdError, NodeId, PoolId, Severity, SnapshotId, VolumeId,
 };
-use tonic::{Code, Status};
 
 use crate::{
     BackendError, Capacity, Claim, Claimant, ExportId, ExportReport, Inventory, PoolIdentity,

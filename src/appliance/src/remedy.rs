@@ -1,6 +1,6 @@
 //! The commands that messages recommend. A server can have several pools, and a command for the wrong one would do harm.
 
-use state_machine::{NodeId, VolumeId};
+use types::{NodeId, VolumeId};
 
 /// What the name of a further pool's user has before the pool's name.
 pub const POOL_USER_PREFIX: &str = "rds-csi-";

@@ -1,7 +1,7 @@
 //! What a change requires of a volume's present disk, for appliances that the driver implements itself. RouterOS has the same
 //! rules in its scripts.
 
-use state_machine::{AppliancePath, VolumeId};
+use types::{AppliancePath, VolumeId};
 
 use crate::error::BackendError;
 use crate::{DiskSpec, Presence, file_path};

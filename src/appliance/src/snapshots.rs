@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use state_machine::{SnapshotContent, SnapshotId, VolumeId};
+use types::{SnapshotContent, SnapshotId, VolumeId};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotSpec {
     pub id: SnapshotId,
     pub volumes: BTreeSet<VolumeId>,
-    /// See [`state_machine::Snapshot::reserved_percent`]. Only a creation reads it.
+    /// The share of its data that an expendable snapshot reserves. Only a creation reads it.
     pub reserved_percent: Option<u8>,
     /// Only a removal reads it, and spares a snapshot of another moment. With 0, the ledger never saw the snapshot taken: the
     /// removal then undoes a creation, and spares what another ledger made. Releases before 0.4.0 send none.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use state_machine::{AppliancePath, VolumeId};
+use types::{AppliancePath, VolumeId};
 
 pub const DEFAULT_TRASH_SECONDS: u32 = 24 * 3_600;
 /// Of one pool. The oldest entry makes way for a further one.
@@ -15,7 +15,7 @@ pub const MAX_LABEL_BYTES: usize = 4_096;
 pub struct Keeping {
     /// `None` means [`DEFAULT_TRASH_SECONDS`], and 0 not at all.
     pub seconds: Option<u32>,
-    /// A [`state_machine::TrashLabel`] as JSON, or empty. The server does not read it, so it may be older than the controllers.
+    /// A [`types::TrashLabel`] as JSON, or empty. The server does not read it, so it may be older than the controllers.
     pub label: String,
 }
 

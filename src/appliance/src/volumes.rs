@@ -1,6 +1,6 @@
 //! Volumes as an appliance has them: each is a disk, whose data is the file `DIRECTORY/VOLUME.img`.
 
-use state_machine::{AppliancePath, ByteSize, Nqn, VolumeId};
+use types::{AppliancePath, ByteSize, Nqn, VolumeId};
 
 const FILE_SUFFIX: &str = ".img";
 
@@ -17,7 +17,7 @@ pub struct DiskSpec {
     pub nvme_port: u16,
     /// Each block is written before a node can use it. Only for appliances whose volumes are thin otherwise.
     pub is_preallocated: bool,
-    /// See [`state_machine::VolumeParameters::is_read_only`].
+    /// See [`types::VolumeParameters::is_read_only`].
     pub is_read_only: bool,
 }
 

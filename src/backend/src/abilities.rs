@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use state_machine::{AppliancePath, CopySource, FsType, HostAddress, NodeId, Nqn, SnapshotContent, VolumeId};
 use tokio::sync::watch;
+use types::{AppliancePath, CopySource, FsType, HostAddress, NodeId, Nqn, SnapshotContent, VolumeId};
 
 use crate::pair::{Order, Report};
 use crate::{

@@ -8,7 +8,7 @@ use std::time::Duration;
 use russh::keys::{PrivateKey, PublicKey};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use state_machine::HostAddress;
+use types::HostAddress;
 
 use crate::routeros::FenceName;
 use crate::ssh::keys;

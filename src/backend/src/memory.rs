@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
-use state_machine::{AppliancePath, VolumeId};
+use types::{AppliancePath, VolumeId};
 
 use crate::rules::{check_create, check_export, check_remove, check_resize, check_undo};
 use crate::{

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZero;
 
-use state_machine::{ApplianceName, FsType, Generation, HostAddress, Nqn, VolumeId, VolumeParameters};
+use types::{ApplianceName, FsType, Generation, HostAddress, Nqn, VolumeId, VolumeParameters};
 
 use crate::parse::{
     ClassParameters, RequestError, check_ignored_value, check_key, flag, id, number, parameter_keys as class,
@@ -218,7 +218,7 @@ fn nqn_of(field: &str, value: &str, volume: &VolumeId) -> Result<Nqn, RequestErr
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use state_machine::{AppliancePath, MkfsOptions};
+    use types::{AppliancePath, MkfsOptions};
 
     fn volume() -> VolumeId {
         VolumeId::parse("pvc-0b4fb0c0-5f5a-4a53-a6d8-2f6f4b1ff001").unwrap()

@@ -12,8 +12,8 @@
 
 use std::fmt;
 
-use state_machine::{FsType, MkfsOptions};
 use thiserror::Error;
+use types::{FsType, MkfsOptions};
 
 /// The part of a refused word that an error shows.
 const MAX_SHOWN_BYTES: usize = 40;

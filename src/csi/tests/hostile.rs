@@ -12,8 +12,8 @@ use proto::csi::v1::volume_capability::{AccessMode, AccessType, MountVolume, acc
 use protox::prost_reflect::{
     DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MapKey, ReflectMessage, Value,
 };
-use state_machine::{AppliancePath, HostAddress};
 use tonic::{Code, Status};
+use types::{AppliancePath, HostAddress};
 
 const VOLUME: &str = "pvc-0b4fb0c0-5f5a-4a53-a6d8-2f6f4b1ff001";
 const HOSTILE: &[&str] = &[

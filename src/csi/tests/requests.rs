@@ -6,8 +6,8 @@ use csi::parse::{self, ClassDefaults, RequestError};
 use proto::csi::v1;
 use proto::csi::v1::volume_capability::access_mode::Mode;
 use proto::csi::v1::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
-use state_machine::{AppliancePath, FsType, HostAddress, VolumeId};
 use tonic::{Code, Status};
+use types::{AppliancePath, FsType, HostAddress, VolumeId};
 
 fn defaults() -> ClassDefaults {
     ClassDefaults {

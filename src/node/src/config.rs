@@ -9,7 +9,7 @@ use std::time::Duration;
 use csi::{SocketPath, Topology};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use state_machine::{BootId, NodeId, Nqn};
+use types::{BootId, NodeId, Nqn};
 use uuid::Uuid;
 
 use crate::fabric::{DEFAULT_NR_IO_QUEUES, NvmeSettings};
@@ -421,7 +421,7 @@ fn host_and_port(text: &str) -> Result<(), String> {
         let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
         let is_host = match bare {
             Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
-            None => state_machine::HostAddress::parse(host).is_ok() && !host.contains(':'),
+            None => types::HostAddress::parse(host).is_ok() && !host.contains(':'),
         };
         is_host && port.parse::<u16>().is_ok_and(|port| port != 0)
     });

@@ -1,7 +1,7 @@
 //! Growing a volume on this node after it has grown on the appliance: CSI 1.12, "NodeExpandVolume".
 
 use csi::parse::{Access, NodeExpand};
-use state_machine::FsType;
+use types::FsType;
 
 use crate::fabric::Device;
 use crate::mounts::MountEntry;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
-use state_machine::{ApplianceName, Generation, VolumeId};
 use tasks::sleep;
 use tokio::time::Instant;
+use types::{ApplianceName, Generation, VolumeId};
 
 use crate::fabric::ExportConnection;
 use crate::outcome::NodeError;

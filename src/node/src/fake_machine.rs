@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
 use rustix::time::{ClockId, clock_gettime};
-use state_machine::BootId;
 use tokio::fs;
+use types::BootId;
 
 #[derive(Debug, Clone)]
 pub(crate) struct FakeMachine {

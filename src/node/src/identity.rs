@@ -1,6 +1,6 @@
 //! The node's identity: in registrations, reports and NVMe connections.
 
-use state_machine::{BootId, IdError, NodeId, NodeMoment, Nqn};
+use types::{BootId, IdError, NodeId, NodeMoment, Nqn};
 use uuid::Uuid;
 
 /// Namespace of the version 5 UUIDs in host NQNs.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use state_machine::{IoLimits, VolumeId};
+use types::{IoLimits, VolumeId};
 
 use crate::fabric::{Connection, Device, Observed};
 use crate::io_max::IoMax;

@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use state_machine::{IoLimit, IoLimits};
+use types::{IoLimit, IoLimits};
 
 use crate::fabric::{DeviceId, Fabric};
 use crate::sysfs::at;

@@ -9,10 +9,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use state_machine::NodeId;
 use tokio::fs;
 use tokio::time::Instant;
 use tonic::Status;
+use types::NodeId;
 
 use crate::gateway::{Gateway, GatewayError};
 

@@ -8,7 +8,7 @@ use prometheus::{
     IntGauge, IntGaugeVec, Opts, Registry, TextEncoder,
 };
 use proto::node::v1::Claim;
-use state_machine::{IoLimit, IoLimits, VolumeId};
+use types::{IoLimit, IoLimits, VolumeId};
 
 use crate::volume_io::IoByVolume;
 

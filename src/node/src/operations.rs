@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use std::future::Future;
 use std::time::Duration;
 
-use state_machine::{NodeId, VolumeId};
 use tasks::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use types::{NodeId, VolumeId};
 
 use crate::metrics::Metrics;
 use crate::outcome::NodeError;

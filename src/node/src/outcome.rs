@@ -5,9 +5,9 @@
 
 use std::path::{Path, PathBuf};
 
-use state_machine::{Generation, VolumeId};
 use thiserror::Error;
 use tonic::{Code, Status};
+use types::{Generation, VolumeId};
 
 use crate::fabric::{DeviceId, FabricError};
 use crate::gateway::GatewayError;

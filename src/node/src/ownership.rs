@@ -3,8 +3,8 @@
 //! A host's own disks can have names under the driver's prefix too, so only a volume that is in the ledger
 //! may be disconnected. Each disconnect is reported.
 
-use state_machine::{Generation, VolumeId};
 use tokio::time::Instant;
+use types::{Generation, VolumeId};
 
 use crate::fabric::Observed;
 use crate::gateway::{GatewayError, InLedger, Login, Permission};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use proto::node::v1;
-use state_machine::{NodeId, VolumeId};
+use types::{NodeId, VolumeId};
 
 use crate::fabric::Fabric;
 use crate::volume_io::{self, VolumeIo};

@@ -9,9 +9,9 @@ use std::io;
 use std::path::Path;
 
 use csi::parse::{Access, MountFlag, NodePublish, NodeStage, NodeUnpublish};
-use state_machine::{AccessMode, AccessType};
 use tokio::fs;
 use tokio::time::Instant;
+use types::{AccessMode, AccessType};
 
 use crate::fabric::{Device, Observed};
 use crate::mounts::{BindOptions, MountEntry, MountError};

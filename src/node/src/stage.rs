@@ -12,8 +12,8 @@
 use std::path::Path;
 
 use csi::parse::{Access, MountFlag, NodeStage, NodeUnstage};
-use state_machine::{AccessType, FsType, IoLimits, MkfsOptions, Nqn, VolumeId};
 use tokio::time::Instant;
+use types::{AccessType, FsType, IoLimits, MkfsOptions, Nqn, VolumeId};
 
 use crate::fabric::{Connect, Device, Observed};
 use crate::gateway::Login;

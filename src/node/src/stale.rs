@@ -26,7 +26,7 @@
 
 use std::path::Path;
 
-use state_machine::VolumeId;
+use types::VolumeId;
 
 use crate::fabric::{Device, DeviceId, Observed};
 use crate::mounts::{Content, MountEntry};

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use csi::parse::{NodePath, NodeStats};
-use state_machine::{FsType, VolumeId};
+use types::{FsType, VolumeId};
 
 use crate::condition::{Condition, VolumeHealth};
 use crate::fabric::{Device, Observed};

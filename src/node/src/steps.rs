@@ -8,7 +8,7 @@ use std::future::Future;
 use std::time::Instant;
 
 use rustix::process::{Signal, getpid, kill_process};
-use state_machine::VolumeId;
+use types::VolumeId;
 
 use crate::metrics::Metrics;
 

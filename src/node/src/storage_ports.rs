@@ -9,9 +9,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use futures::future::join_all;
-use state_machine::HostAddress;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
+use types::HostAddress;
 
 use crate::tool::{self, ToolError};
 

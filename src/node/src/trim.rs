@@ -9,9 +9,9 @@ use std::num::NonZeroU32;
 use std::ops::Range;
 use std::time::Duration;
 
-use state_machine::VolumeId;
 use tasks::sleep;
 use tokio::sync::watch;
+use types::VolumeId;
 
 use crate::fabric::Observed;
 use crate::operations::Operations;

@@ -7,9 +7,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use proto::node::v1::{self, Claim, IoCounters};
-use state_machine::{IoLimits, VolumeId};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
+use types::{IoLimits, VolumeId};
 
 use crate::fabric::{Connections, Device, DeviceId, Fabric};
 use crate::gateway::Gateway;

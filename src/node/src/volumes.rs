@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use csi::parse::NodePath;
 use parking_lot::Mutex;
-use state_machine::{ApplianceName, Generation, Nqn, VolumeId};
 use tokio::sync::{Notify, RwLock};
+use types::{ApplianceName, Generation, Nqn, VolumeId};
 
 use crate::fabric::{Connect, Device, DeviceId, Fabric, Observed};
 use crate::gateway::Gateway;

@@ -17,12 +17,12 @@ use kube::api::PostParams;
 use kube::core::Status;
 use kube::{Api, Client};
 use sha2::{Digest, Sha256};
-use state_machine::{NodeId, PodRef};
 use text::with_causes;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
+use types::{NodeId, PodRef};
 
 use crate::facts::ClaimRef;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client};
-use state_machine::NodeId;
 use text::with_causes;
+use types::NodeId;
 
 pub async fn node_labels(client: &Client, node: &NodeId) -> Result<BTreeMap<String, String>, String> {
     let found = Api::<Node>::all(client.clone()).get(node.as_str()).await;

@@ -6,8 +6,8 @@ use kube::core::{ApiResource, GroupVersionKind, NotUsed, Object, ObjectMeta, Res
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use state_machine::NodeId;
 use thiserror::Error;
+use types::NodeId;
 
 mod kubevirt;
 pub(crate) mod pod;

@@ -14,8 +14,8 @@ use kube::api::PostParams;
 use kube::{Api, Client};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
-use state_machine::NodeId;
 use tokio::time::timeout;
+use types::NodeId;
 
 use crate::permits::Permits;
 

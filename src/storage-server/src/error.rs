@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use appliance::BackendError;
 use rustix::io::Errno;
-use state_machine::SnapshotId;
+use types::SnapshotId;
 
 use crate::durable::errno_of;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use appliance::{ExportId, FenceNumber, PoolIdentity};
 use parking_lot::Mutex;
-use state_machine::{Generation, PoolId, SnapshotId, VolumeId};
+use types::{Generation, PoolId, SnapshotId, VolumeId};
 
 use crate::config::ServerConfig;
 use crate::durable::if_there;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-use state_machine::ClusterId;
+use types::ClusterId;
 
 use crate::bare_arbiter::BareArbiter;
 use crate::cluster::{CONSEQUENCES, Cluster, Input, Output};

@@ -3,7 +3,7 @@
 use std::sync::mpsc::Receiver;
 
 use appliance::pair::Request;
-use state_machine::Side;
+use types::Side;
 
 use super::seeds::calm_world;
 use crate::faults::Fault;

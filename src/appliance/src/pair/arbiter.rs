@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use planted::Bug;
-use state_machine::{ClusterId, Incarnation, Pair, PairChange, PairPhase, Side};
 use thiserror::Error;
+use types::{ClusterId, Incarnation, Pair, PairChange, PairPhase, Side};
 
 use super::member::Advice;
 use super::report::{Disk, Link, Maintenance, Reading, Report, Writing};

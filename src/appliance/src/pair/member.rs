@@ -5,7 +5,7 @@
 use std::io;
 
 use planted::Bug;
-use state_machine::{ClusterId, Incarnation, Pair, PairPhase, Side};
+use types::{ClusterId, Incarnation, Pair, PairPhase, Side};
 
 use super::report::{Checks, Disk, Facts, Link, Maintenance, Note, Reading, Report, Writing};
 

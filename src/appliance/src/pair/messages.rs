@@ -6,7 +6,7 @@ use proto::storage::v1;
 use serde::de::DeserializeOwned;
 use serde::de::value::{Error, StrDeserializer};
 use serde::{Deserialize, Serialize};
-use state_machine::{ClusterId, Incarnation, Pair, PairPhase};
+use types::{ClusterId, Incarnation, Pair, PairPhase};
 
 use super::{Advice, Checks, Facts, Link, Note, Order, Report, Verification};
 

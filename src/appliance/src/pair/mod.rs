@@ -1,5 +1,5 @@
 //! A pool that DRBD mirrors on two servers (`docs/design.md`, A mirrored pair). The ledger's record is
-//! [`state_machine::Pair`].
+//! [`types::Pair`].
 //!
 //! - `report`: what a server sees, and what it remembers outside the pool
 //! - `member`: what a server does about a record

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use state_machine::{ClusterId, Incarnation, Pair, Side};
+use types::{ClusterId, Incarnation, Pair, Side};
 
 /// The connection between the servers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

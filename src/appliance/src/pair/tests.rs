@@ -5,11 +5,11 @@ mod faults;
 use std::io;
 use std::time::Duration;
 
-use state_machine::PairChange::{
+use types::PairChange::{
     AdmitStandby, Adopt, BeginAdoption, BeginTakeover, ConfirmStandby, GoAlone, Mirror, Promote,
 };
-use state_machine::Side::{First, Second};
-use state_machine::{ClusterId, Incarnation, Pair, PairChange, PairPhase, Side};
+use types::Side::{First, Second};
+use types::{ClusterId, Incarnation, Pair, PairChange, PairPhase, Side};
 
 use super::*;
 

@@ -7,8 +7,8 @@ use async_trait::async_trait;
 use proto::storage::v1::change_request::Change;
 use proto::storage::v1::foresee_snapshots_request::Set;
 use proto::storage::v1::{self, ForeseeSnapshotsRequest, ListSnapshotsRequest, PrepareCopyRequest};
-use state_machine::{ByteSize, CopySource, FsType, SnapshotContent, SnapshotId, VolumeId};
 use tasks::timeout;
+use types::{ByteSize, CopySource, FsType, SnapshotContent, SnapshotId, VolumeId};
 
 use super::{LinuxServer, spec_message, timed_out, volume_id};
 use crate::{BackendError, Copies, DiskSpec, Presence, SnapshotSpec, StoredSnapshot, Volumes};
@@ -146,7 +146,7 @@ fn stored(message: v1::Snapshot) -> Result<StoredSnapshot, BackendError> {
 
 #[cfg(test)]
 mod tests {
-    use state_machine::VolumeName;
+    use types::VolumeName;
 
     use super::*;
 

@@ -27,12 +27,12 @@ use proto::storage::v1::{
     self, Fence, GetCapabilitiesRequest, GetCapacityRequest, GetFenceRequest, ListExportsRequest,
     ListUnusedFilesRequest, ListVolumesRequest, Volume, VolumeLocation, VolumeSpec,
 };
-use state_machine::{AppliancePath, Generation, HostAddress, HostKey, NodeId, Nqn, VolumeId};
 use tasks::timeout;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tonic::transport::{Endpoint, Uri};
 use tonic::{Response, Status};
+use types::{AppliancePath, Generation, HostAddress, HostKey, NodeId, Nqn, VolumeId};
 
 use crate::acting::Acting;
 use crate::config::{ApplianceConfig, ConfigErrors, Settings};

@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use proto::storage::v1::change_request::Change;
 use proto::storage::v1::{ListTrashRequest, PurgeRequest, Removal, UndeleteRequest};
-use state_machine::{AppliancePath, VolumeId};
+use types::{AppliancePath, VolumeId};
 
 use super::{LinuxServer, spec_message};
 use crate::{BackendError, Claimant, DiskSpec, Keeping, Trash, TrashEntry, messages};

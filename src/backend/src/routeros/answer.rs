@@ -4,7 +4,7 @@
 //! standard error, and with which exit status. A change that printed its end marker has succeeded; other
 //! output is classified by the error messages that the appliance is known to use.
 
-use state_machine::{ClusterId, PoolId};
+use types::{ClusterId, PoolId};
 
 use super::script::{DONE, FENCE, FILE_WITHOUT_DISK, OTHER_OWNER, OWNER, STALE};
 use crate::ssh::Answer;

@@ -35,9 +35,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use state_machine::{AppliancePath, Nqn, VolumeId};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::Instant;
+use types::{AppliancePath, Nqn, VolumeId};
 
 use crate::acting::Acting;
 use crate::config::{ApplianceConfig, ConfigErrors, Settings};

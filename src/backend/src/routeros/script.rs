@@ -9,7 +9,7 @@
 //! store the fence, and that `:tonum` and `:typeof` of its source work as written; the simulator follows
 //! MikroTik's documentation.
 
-use state_machine::{AppliancePath, VolumeId};
+use types::{AppliancePath, VolumeId};
 
 use super::FenceName;
 use super::slots::{long_slot, short_slot, slot_for_new_disk};
@@ -328,7 +328,7 @@ fn mount_point(directory: &AppliancePath) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use state_machine::{ByteSize, Nqn};
+    use types::{ByteSize, Nqn};
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! Slots, the names of disks on RouterOS. A volume's disk is in [`short_slot`] or in [`long_slot`].
 
-use state_machine::VolumeId;
+use types::VolumeId;
 use uuid::Uuid;
 
 use crate::{DiskSpec, Presence, parse_driver_volume, volume_of_file_name};
@@ -69,7 +69,7 @@ pub(super) fn missing_disk_message(volume: &VolumeId, path: &str, presence: &Pre
 mod tests {
     use std::collections::BTreeSet;
 
-    use state_machine::MAX_VOLUME_ID_BYTES;
+    use types::MAX_VOLUME_ID_BYTES;
 
     use super::*;
 

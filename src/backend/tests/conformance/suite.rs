@@ -2,7 +2,7 @@
 
 use backend::{Backend, BackendError, Disk, ExportSpec, Fencing, Host, Presence, Volumes};
 use serde_json::json;
-use state_machine::{Generation, NodeId, Nqn};
+use types::{Generation, NodeId, Nqn};
 
 use super::POOL_BYTES;
 use super::support::{GIB, directory, disk_of, spec, volume};
@@ -208,7 +208,7 @@ pub(super) async fn grows_and_never_shrinks(fixture: &impl Fixture) {
     assert_eq!(leader.list().await.unwrap(), [disk_of(&grown)]);
     assert_conflict(leader.resize(&spec("pvc-1", GIB)).await);
     let mut other_path = spec("pvc-1", 2 * GIB);
-    other_path.directory = state_machine::AppliancePath::parse("/storage-pool/other").unwrap();
+    other_path.directory = types::AppliancePath::parse("/storage-pool/other").unwrap();
     assert_conflict(leader.resize(&other_path).await);
     assert_eq!(leader.list().await.unwrap(), [disk_of(&grown)]);
 }

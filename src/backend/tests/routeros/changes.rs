@@ -387,7 +387,7 @@ async fn the_simulator_keeps_its_state_across_restarts() {
     let file = kept.path().join("backing/storage-pool/csi/pvc-1.img");
     let backend = |simulator: &Simulator| {
         let address = simulator.address();
-        let host = state_machine::HostAddress::parse(&address.ip().to_string()).unwrap();
+        let host = types::HostAddress::parse(&address.ip().to_string()).unwrap();
         let keys = vec![simulator.host_public_key().to_owned()];
         let config = ApplianceConfig::new(host, kept.path().join("key"), keys);
         RouterOs::new(ApplianceConfig { port: address.port(), ..config }).unwrap()

@@ -26,7 +26,7 @@ use russh::keys::key::safe_rng;
 use russh::keys::ssh_key::LineEnding;
 use russh::keys::ssh_key::private::RsaKeypair;
 
-use state_machine::{AppliancePath, Nqn};
+use types::{AppliancePath, Nqn};
 
 use support::{GIB, Lab, directory, disk_of, spec, volume, wait_until};
 

@@ -7,8 +7,8 @@ mod specs;
 
 use backend::{ApplianceConfig, Fencing, RouterOs};
 use routeros_simulator::{Simulator, SimulatorConfig, generate_client_key};
-use state_machine::HostAddress;
 use tempfile::TempDir;
+use types::HostAddress;
 
 #[allow(unused_imports)]
 pub use self::specs::*;

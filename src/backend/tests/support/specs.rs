@@ -1,7 +1,7 @@
 //! Disks for tests.
 
 use backend::{Disk, DiskSpec};
-use state_machine::{AppliancePath, ByteSize, Nqn, VolumeId};
+use types::{AppliancePath, ByteSize, Nqn, VolumeId};
 
 pub const GIB: u64 = 1 << 30;
 

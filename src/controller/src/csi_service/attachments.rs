@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use csi::context::PublishContext;
-use csi::{parse, status};
+use csi::parse;
 use proto::csi::v1;
 use replica::{Decided, Replica};
 use state_machine::{
@@ -16,6 +16,7 @@ use tonic::Status;
 use super::ControllerService;
 use super::second_node::{migration_unknown, wait_for_pod};
 use super::wait::{accepted, wait_for};
+use crate::csi_service::status;
 use crate::nodes::sessions::{ConnectionState, Usage};
 use crate::pools::export_check::ExportCheck;
 

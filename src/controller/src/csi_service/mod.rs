@@ -16,6 +16,7 @@ mod placement;
 mod queries;
 mod second_node;
 mod snapshots;
+pub(crate) mod status;
 mod trash;
 mod volumes;
 mod wait;

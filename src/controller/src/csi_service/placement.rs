@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use backend::Capacity;
-use csi::{parse, status};
+use csi::parse;
 use proto::csi::v1;
 use replica::ReplicaStatus;
 use state_machine::{Refusal, Source, State, Topic};
@@ -19,6 +19,7 @@ use tonic::Status;
 
 use super::ControllerService;
 use super::snapshots::CANNOT_COPY;
+use crate::csi_service::status;
 use crate::pools::appliance::OPTIONAL_READ_TIMEOUT;
 use crate::pools::choices::{Choice, Chooser};
 use crate::pools::{Appliance, join, roster};

@@ -1,6 +1,6 @@
 //! Validate, list, get and capacity. Reads of the ledger are linearizable.
 
-use csi::{parse, status};
+use csi::parse;
 use proto::csi::v1;
 use proto::csi::v1::list_volumes_response::{Entry, VolumeStatus};
 use proto::csi::v1::validate_volume_capabilities_response::Confirmed;
@@ -9,6 +9,7 @@ use tasks::Instant;
 use tonic::Status;
 
 use super::ControllerService;
+use crate::csi_service::status;
 
 /// The largest page of a list, so that it fits into one message.
 const MAX_LIST_ENTRIES: usize = 1_000;

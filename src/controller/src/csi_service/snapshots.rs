@@ -6,8 +6,8 @@ use std::ops::Bound;
 use std::time::{Duration, UNIX_EPOCH};
 
 use backend::BackendError;
+use csi::parse;
 use csi::parse::Access;
-use csi::{parse, status};
 use futures::future::join_all;
 use proto::csi::v1;
 use proto::csi::v1::list_snapshots_response::Entry;
@@ -24,6 +24,7 @@ use super::ledger_limit::{MAX_VOLUMES, check_room};
 use super::lost_snapshots::recorded_loss;
 use super::queries::take_page;
 use super::wait::{accepted, wait_for};
+use crate::csi_service::status;
 use crate::pools::Appliance;
 
 pub(super) const CANNOT_COPY: &str =

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use backend::{BackendError, Claimant, MAX_LABEL_BYTES, TrashEntry};
 use csi::parse::ClassParameters;
-use csi::status;
 use futures::future::join_all;
 use observer::{Answer, UnknownReason};
 use proto::operator::v1;
@@ -20,6 +19,7 @@ use tonic::Status;
 
 use super::ControllerService;
 use super::wait::accepted;
+use crate::csi_service::status;
 use crate::operator::field;
 use crate::pools::Appliance;
 use crate::pools::executor::StepRunner;

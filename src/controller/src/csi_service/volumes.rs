@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use backend::BackendError;
-use csi::{parse, status};
+use csi::parse;
 use proto::csi::v1;
 use replica::Decided;
 use state_machine::{
@@ -19,6 +19,7 @@ use super::ledger_limit::{MAX_VOLUMES, check_room};
 use super::placement::Class;
 use super::snapshots::CANNOT_COPY;
 use super::wait::accepted;
+use crate::csi_service::status;
 use crate::nodes::sessions::ConnectionState;
 use crate::pools::Appliance;
 use crate::pools::appliance;

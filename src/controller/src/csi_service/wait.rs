@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use csi::status;
 use replica::{Decided, Replica};
 use state_machine::{Command, Generation, OperationStatus, Response, State, Topic, VolumeId};
 use tasks::{Instant, TimedOut};
 use tonic::Status;
 
 use super::ControllerService;
+use crate::csi_service::status;
 
 const PATIENCE_WITH_ABSENT: Duration = Duration::from_secs(1);
 

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use backend::{Host, KeyChange};
-use csi::status;
 use observer::{Event, EventReason, Events, Subject};
 use proto::MAX_DESCRIBED_VOLUMES;
 use proto::node::v1;
@@ -21,6 +20,7 @@ use state_machine::{
 use tasks::Instant;
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use crate::csi_service::status;
 use crate::deadline;
 use crate::metrics::Metrics;
 use crate::nodes::callers::{AdmittedNode, NodeCallers, check_own_node};

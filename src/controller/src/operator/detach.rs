@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use csi::status;
 use proto::operator::v1::DetachVolumeRequest;
 use state_machine::{Command, CutReason, Generation, NodeId, OffProof, Refusal, Response, State, VolumeId};
 use tasks::Instant;
 use tonic::Status;
 
 use super::{OperatorService, field};
+use crate::csi_service::status;
 use crate::csi_service::{unconfirmed_cut, wait_for};
 
 /// How long to wait for the appliance's confirmation of a cut.

@@ -11,7 +11,6 @@ pub(crate) mod view;
 use std::time::Duration;
 
 use backend::pair::messages::OperatorAction;
-use csi::status;
 use observer::Webhook;
 use proto::operator::v1;
 use proto::operator::v1::operator_server::Operator;
@@ -22,6 +21,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::config::RecoveryMode;
 use crate::csi_service::ControllerService;
+use crate::csi_service::status;
 use crate::health;
 use crate::nodes::dead_nodes::DeadNodes;
 use crate::operator::messages::{add_exports, add_report, all_migrations, findings, history, volume_message};

@@ -189,7 +189,7 @@ pub(crate) async fn change(
 
 async fn propose(replica: &Replica, command: Command) -> Result<(), Status> {
     let response = replica.propose(command, tasks::now() + COMMIT_TIMEOUT).await;
-    let response = response.map_err(|error| csi::status::no_quorum(&error.to_string()))?;
+    let response = response.map_err(|error| crate::csi_service::status::no_quorum(&error.to_string()))?;
     response.into_result().map_err(|refusal| Status::failed_precondition(refusal.to_string()))
 }
 

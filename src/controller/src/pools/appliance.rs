@@ -81,5 +81,5 @@ pub(crate) async fn if_known<T>(read: impl Future<Output = Result<T, BackendErro
 }
 
 pub(crate) fn status_of(error: &BackendError) -> Status {
-    csi::status::of_problem(&problem_of(error))
+    crate::csi_service::status::of_problem(&problem_of(error))
 }

@@ -26,7 +26,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use backend::BackendError;
-use csi::status;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use proto::operator::v1::FilePart;
@@ -35,6 +34,7 @@ use tasks::{Instant, timeout, timeout_at};
 use tokio::sync::{Mutex, MutexGuard};
 use tonic::Status;
 
+use crate::csi_service::status;
 use crate::csi_service::wait_for;
 use crate::nodes::sessions::LeaderQueries;
 use crate::pools::appliance;

@@ -45,7 +45,9 @@ impl Restorer {
     /// Refuses a pool that the ledger has under another name, while the ledger is not suspended yet.
     pub(super) async fn check_name_of(&self, on: &Appliance, state: &State) -> Result<(), Status> {
         let Some(pool) = self.identity(on).await?.and_then(|identity| identity.pool) else { return Ok(()) };
-        state.check_one_name(&on.name, &pool).map_err(|refusal| csi::status::of_refusal(&refusal))
+        state
+            .check_one_name(&on.name, &pool)
+            .map_err(|refusal| crate::csi_service::status::of_refusal(&refusal))
     }
 
     /// The ledger has to be suspended, and its epoch raised: the leader may change the pool as soon as this returns.

@@ -4,7 +4,7 @@
 
 use std::net::IpAddr;
 
-use state_machine::HostAddress;
+use types::HostAddress;
 
 use super::field::quoted;
 

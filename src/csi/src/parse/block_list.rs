@@ -1,7 +1,7 @@
 //! Requests for the blocks of snapshots: CSI 1.12, "Snapshot Metadata Service RPCs".
 
 use proto::csi::v1;
-use state_machine::SnapshotId;
+use types::SnapshotId;
 
 use super::RequestError;
 use super::field::id;

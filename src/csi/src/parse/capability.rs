@@ -3,7 +3,7 @@
 use proto::csi::v1::VolumeCapability;
 use proto::csi::v1::volume_capability::access_mode::Mode;
 use proto::csi::v1::volume_capability::{AccessType as ProtoAccess, MountVolume};
-use state_machine::{AccessMode, AccessType, AttachmentMode, FsType};
+use types::{AccessMode, AccessType, AttachmentMode, FsType};
 
 use super::field::check_ignored_value;
 use super::{MAX_MOUNT_FLAGS, MountFlag, RequestError};

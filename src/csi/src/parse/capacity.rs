@@ -1,7 +1,7 @@
 //! Requested sizes: CSI 1.12, "CapacityRange".
 
 use proto::csi::v1::CapacityRange;
-use state_machine::{ByteSize, FsType};
+use types::{ByteSize, FsType};
 
 use super::{Access, Capability, RequestError};
 
@@ -144,7 +144,7 @@ mod tests {
     #[test]
     fn the_smallest_size_depends_on_the_type_of_the_volume() {
         let mount = |fs_type| Capability {
-            access_mode: state_machine::AccessMode::SingleNodeWriter,
+            access_mode: types::AccessMode::SingleNodeWriter,
             access: Access::Mount { fs_type, flags: Vec::new() },
         };
         let block = Capability { access: Access::Block, ..mount(None) };

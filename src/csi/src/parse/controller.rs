@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use proto::csi::v1;
-use state_machine::{
+use types::{
     AccessMode, AppliancePath, AttachmentMode, ByteSize, FsType, IdError, IoLimitChanges,
     MAX_VOLUME_ID_BYTES, NodeId, Source, VolumeId, VolumeName, VolumeParameters,
 };

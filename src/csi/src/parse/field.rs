@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-use state_machine::IdError;
+use types::IdError;
 
 use super::RequestError;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use state_machine::{IoLimit, IoLimitChanges};
+use types::{IoLimit, IoLimitChanges};
 
 use super::RequestError;
 use super::field::{check_key, quoted};

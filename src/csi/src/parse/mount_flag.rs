@@ -3,7 +3,7 @@
 //! There is a list of allowed options, because others name another device (`logdev=`), skip recovery
 //! (`norecovery`), or are different operations (`bind`, `remount`).
 
-use state_machine::{AccessType, FsType};
+use types::{AccessType, FsType};
 
 use super::field::quoted;
 use super::{Access, Capability, RequestError};
@@ -133,7 +133,7 @@ impl Capability {
 
 #[cfg(test)]
 mod tests {
-    use state_machine::AccessMode;
+    use types::AccessMode;
 
     use super::*;
 

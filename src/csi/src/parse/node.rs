@@ -1,7 +1,7 @@
 //! The requests of the Node service: CSI 1.12, "Node Service RPC".
 
 use proto::csi::v1;
-use state_machine::{AccessType, VolumeId};
+use types::{AccessType, VolumeId};
 
 use super::controller::volume_id;
 use super::{Capability, NodePath, RequestError, SizeRange};

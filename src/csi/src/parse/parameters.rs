@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use state_machine::{
+use types::{
     AppliancePath, FsType, HostAddress, IoLimit, IoLimitChanges, MAX_MIGRATION_TIMEOUT_SECONDS,
     MIN_MIGRATION_TIMEOUT_SECONDS, MkfsOptions, VolumeParameters,
 };
@@ -28,7 +28,7 @@ const MAX_PERIOD_SECONDS: u32 = 31_536_000;
 
 /// The names of the parameters. The volume context has them, too, except `fsType`.
 pub(crate) mod keys {
-    use state_machine::IoLimit;
+    use types::IoLimit;
 
     pub(crate) const VOLUME_PATH: &str = "volumePath";
     pub(crate) const NVME_ADDRESS: &str = "nvmeAddress";

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use state_machine::ApplianceName;
+use types::ApplianceName;
 
 use super::RequestError;
 use super::field::{check_ignored_value, id, quoted};

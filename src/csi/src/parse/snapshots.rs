@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use proto::csi::v1;
 use proto::csi::v1::volume_content_source::Type;
-use state_machine::{IdError, MAX_GROUP_VOLUMES, SnapshotId, Source, VolumeId};
+use types::{IdError, MAX_GROUP_VOLUMES, SnapshotId, Source, VolumeId};
 
 use super::field::{check_key, id, number};
 use super::parameters::SIDECAR_PREFIX;
@@ -20,7 +20,7 @@ pub struct CreateSnapshot {
     /// Derived from the name.
     pub id: SnapshotId,
     pub volumes: BTreeSet<VolumeId>,
-    /// See [`state_machine::Snapshot::reserved_percent`].
+    /// The share of its data that an expendable snapshot reserves.
     pub reserved_percent: Option<u8>,
 }
 

@@ -1,6 +1,6 @@
 //! The name of a new volume: CSI 1.12, `CreateVolumeRequest.name`.
 
-use state_machine::{MAX_VOLUME_ID_BYTES, VolumeName};
+use types::{MAX_VOLUME_ID_BYTES, VolumeName};
 use uuid::Uuid;
 
 use super::RequestError;

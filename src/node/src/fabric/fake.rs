@@ -10,8 +10,8 @@ use std::path::PathBuf;
 
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
-use state_machine::{Nqn, VolumeId};
 use tokio::fs;
+use types::{Nqn, VolumeId};
 
 use super::{Connect, Connections, Device, DeviceId, ExportConnection, Fabric, FabricError, Observed};
 use crate::fake_machine::FakeMachine;

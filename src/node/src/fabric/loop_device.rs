@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use state_machine::VolumeId;
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep};
+use types::VolumeId;
 
 use super::{
     Connect, Connection, Connections, Device, DeviceId, Fabric, FabricError, Observed, claim_by_number,

@@ -14,8 +14,8 @@ use std::fmt;
 use std::path::PathBuf;
 
 use async_trait::async_trait;
-use state_machine::{ApplianceName, AppliancePath, Generation, HostAddress, HostKey, NodeId, Nqn, VolumeId};
 use thiserror::Error;
+use types::{ApplianceName, AppliancePath, Generation, HostAddress, HostKey, NodeId, Nqn, VolumeId};
 
 #[cfg(feature = "fake")]
 pub(crate) use fake::FakeFabric;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
 use proto::node::v1::{AttachmentPhase, Claim, DescribeVolumesReply, VolumeDescription};
-use state_machine::{Generation, IoLimits, VolumeId};
+use types::{Generation, IoLimits, VolumeId};
 
 /// A volume's state in the ledger, for this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -18,13 +18,13 @@ use proto::node::v1::{
     CheckExportRequest, DescribeVolumesRequest, GetLabelsRequest, PermitConnectRequest, RefreshKeyRequest,
     ReportDisconnectedRequest,
 };
-use state_machine::{ApplianceName, BootId, Generation, HostKey, IoLimits, NodeId, NodeMoment, VolumeId};
 use tasks::{sleep_until, timeout};
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Code, Request, Response, Status};
+use types::{ApplianceName, BootId, Generation, HostKey, IoLimits, NodeId, NodeMoment, VolumeId};
 
 use crate::credentials::Credentials;
 use crate::identity::NodeIdentity;

@@ -119,11 +119,11 @@ async fn wait_until_free(path: &Path) -> Result<(), MountError> {
 mod tests {
     use super::*;
     use crate::fabric::DeviceId;
-    use state_machine::{FsType, VolumeId};
     use std::os::unix::fs::FileExt;
     use std::path::PathBuf;
     use std::process::Command;
     use tempfile::TempDir;
+    use types::{FsType, VolumeId};
 
     /// Size of the images, in bytes: mkfs.xfs takes no less than 300 MiB. They are sparse.
     const IMAGE_BYTES: u64 = 512 << 20;

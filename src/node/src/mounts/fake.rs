@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
-use state_machine::{FsType, VolumeId};
 use tokio::fs;
+use types::{FsType, VolumeId};
 use uuid::Uuid;
 
 use super::health::{stopped_by_options, usage_of};

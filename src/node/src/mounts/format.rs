@@ -14,7 +14,7 @@
 use std::ffi::OsStr;
 use std::time::Duration;
 
-use state_machine::FsType;
+use types::FsType;
 
 use super::MountError;
 use crate::fabric::Device;

@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 
 use rustix::io::Errno;
-use state_machine::FsType;
+use types::FsType;
 
 use super::{Capacity, MountEntry, Usage};
 use crate::fabric::Device;
@@ -79,7 +79,7 @@ mod tests {
     fn logged_errors_are_read_from_sysfs() {
         let sysfs = tempfile::tempdir().unwrap();
         let device = Device {
-            volume: state_machine::VolumeId::parse("pvc-1").unwrap(),
+            volume: types::VolumeId::parse("pvc-1").unwrap(),
             id: DeviceId::Number { major: 259, minor: 1 },
             path: "/dev/nvme1n1".into(),
             size_bytes: 1 << 20,

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use rustix::fs::{StatVfsMountFlags, major, minor, statvfs};
-use state_machine::FsType;
+use types::FsType;
 
 use super::bounded::{Pending, with_timeout};
 use super::health::{self, usage_of};
@@ -270,7 +270,7 @@ async fn mount(arguments: &[&OsStr]) -> Result<(), ToolError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use state_machine::VolumeId;
+    use types::VolumeId;
 
     #[tokio::test]
     async fn hold_refuses_a_path_of_another_device() {

@@ -22,8 +22,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use state_machine::FsType;
 use thiserror::Error;
+use types::FsType;
 
 pub(crate) use bounded::with_timeout;
 pub use content::{Probe, probe_disk};

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
-use state_machine::VolumeId;
+use types::VolumeId;
 
 use super::{EMPTY_FS_TYPE, EMPTY_SOURCE, MountEntry};
 use crate::fabric::DeviceId;

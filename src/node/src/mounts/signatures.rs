@@ -1,6 +1,6 @@
 //! Parses the output of `blkid -p -o export`: blkid(8).
 
-use state_machine::FsType;
+use types::FsType;
 
 use super::Content;
 

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use state_machine::VolumeId;
 use tokio::time::Instant;
+use types::VolumeId;
 
 use super::kubelet::{KubeletPaths, Role};
 use crate::fabric::{Connection, DeviceId};

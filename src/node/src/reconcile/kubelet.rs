@@ -18,7 +18,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
-use state_machine::VolumeId;
+use types::VolumeId;
 
 use crate::mounts::{MountError, with_timeout};
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use state_machine::VolumeId;
+use types::VolumeId;
 
 use super::WITHOUT_DEVICE_MS;
 use super::facts::{ConnectionFact, NodeFacts, PathContent, PathFact};
@@ -213,7 +213,7 @@ fn of_path(fact: &PathFact, facts: &NodeFacts, ledger: &Described) -> Option<Fin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use state_machine::Generation;
+    use types::Generation;
 
     const STATE: &str = "connecting";
 

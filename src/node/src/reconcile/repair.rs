@@ -9,8 +9,8 @@ use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use state_machine::VolumeId;
 use tokio::time::Instant;
+use types::VolumeId;
 
 use super::Reconciler;
 use super::facts::VolumeUses;

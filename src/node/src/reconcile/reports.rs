@@ -1,6 +1,6 @@
 //! Logs each finding once: when it appears, when a repair fails, and when it is resolved. Also counts them.
 
-use state_machine::NodeId;
+use types::NodeId;
 
 use super::plan::Finding;
 use crate::metrics::Metrics;
@@ -126,7 +126,7 @@ mod tests {
     fn a_stale_mount_is_counted_once() {
         let metrics = Metrics::new(&Registry::new()).unwrap();
         let mut reports = Reports::new(NodeId::parse("node-a").unwrap(), metrics.clone());
-        let volume = state_machine::VolumeId::parse("pvc-1").unwrap();
+        let volume = types::VolumeId::parse("pvc-1").unwrap();
         for elsewhere in [vec!["/pod".into()], Vec::new(), Vec::new()] {
             let (volume, path) = (volume.clone(), "/staging".into());
             reports.found(&[Finding::StaleStagingMount { volume, path, elsewhere }]);

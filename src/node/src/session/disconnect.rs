@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use state_machine::{Generation, VolumeId};
+use types::{Generation, VolumeId};
 
 use crate::gateway::InLedger;
 use crate::outcome::NodeError;

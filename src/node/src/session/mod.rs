@@ -16,11 +16,11 @@ use std::time::Duration;
 
 use backoff::Backoff;
 use proto::node::v1::{LeaderOrder, NodeReport};
-use state_machine::{ApplianceName, Generation, VolumeId};
 use tasks::{randomly_shortened, sleep, sleep_until, timeout};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
+use types::{ApplianceName, Generation, VolumeId};
 
 use crate::gateway::Client;
 use crate::operations::Operations;

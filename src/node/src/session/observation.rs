@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use proto::node::v1::VolumeReport;
-use state_machine::VolumeId;
+use types::VolumeId;
 
 use crate::fabric::{Connections, Device, DeviceId};
 use crate::operations::Operations;

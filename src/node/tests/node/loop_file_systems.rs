@@ -275,8 +275,8 @@ async fn the_smallest_ext4_has_a_journal_with_the_sectors_of_a_linux_server() {
         ..Default::default()
     };
     let defaults = csi::parse::ClassDefaults {
-        volume_path: state_machine::AppliancePath::parse("/pool").unwrap(),
-        nvme_address: state_machine::HostAddress::parse("192.0.2.1").unwrap(),
+        volume_path: types::AppliancePath::parse("/pool").unwrap(),
+        nvme_address: types::HostAddress::parse("192.0.2.1").unwrap(),
         nvme_port: 4420,
         allowed_nvme_addresses: Vec::new(),
     };

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
-use state_machine::NodeId;
+use types::NodeId;
 
 use super::{Answer, NodeSeen, UnknownReason};
 

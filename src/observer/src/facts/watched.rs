@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use state_machine::NodeId;
+use types::NodeId;
 
 use super::hotplug::{AttachmentPod, PodPhase, SpecVolume, VolumeStatus};
 

@@ -8,7 +8,7 @@ mod mutation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
-use state_machine::NodeId;
+use types::NodeId;
 
 use super::*;
 use crate::events::EventReason;

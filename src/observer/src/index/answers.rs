@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use state_machine::{FormerClaim, NodeId, VolumeId};
+use types::{FormerClaim, NodeId, VolumeId};
 
 use super::Index;
 use super::table::in_namespace;

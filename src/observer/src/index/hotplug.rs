@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use state_machine::NodeId;
+use types::NodeId;
 
 use super::Index;
 use super::table::in_namespace;

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use state_machine::{NodeId, VolumeId};
+use types::{NodeId, VolumeId};
 
 use super::table::in_namespace;
 use super::{Index, Users};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use state_machine::VolumeId;
+use types::VolumeId;
 
 use super::Index;
 use crate::facts::{ClaimRef, VmiPhase};

@@ -1,6 +1,6 @@
 //! What the leader must know of a volume's VM to decide on a publish to a second node.
 
-use state_machine::{NodeId, SecondNode, VmFacts, VmView, VolumeId, second_node};
+use types::{NodeId, SecondNode, VmFacts, VmView, VolumeId, second_node};
 
 use super::migration::migrations_of;
 use super::table::in_namespace;

@@ -5,7 +5,7 @@
 
 use std::time::Instant;
 
-use state_machine::{MigratingVm, NodeId, VmResult, VolumeId};
+use types::{MigratingVm, NodeId, VmResult, VolumeId};
 
 use super::Index;
 use super::table::in_namespace;

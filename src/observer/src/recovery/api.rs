@@ -7,8 +7,8 @@ use kube::api::{DeleteParams, GetParams, ListParams, Patch, PatchParams, Precond
 use kube::core::Request;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use state_machine::{NodeId, PodRef};
 use tokio::time::timeout;
+use types::{NodeId, PodRef};
 
 use super::objects::Pod;
 use crate::reader::{self, BuiltRequest, Item, ReadError, Reader};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use state_machine::{NodeId, PodRef, VolumeId, Workload};
+use types::{NodeId, PodRef, VolumeId, Workload};
 
 use super::Choice;
 use super::objects::{Metadata, Namespace, Pod, PodVolume, VMI, Vm, Vmi};

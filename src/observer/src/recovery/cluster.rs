@@ -9,9 +9,9 @@ use kube::Client;
 use kube::api::ListParams;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use state_machine::{NodeId, PodRef, VolumeId, Workload};
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
+use types::{NodeId, PodRef, VolumeId, Workload};
 
 use super::api::JsonApi;
 use super::choice::{PodFacts, Unread, choose, choose_without_pod, groups, leave_unread_alone, without_pods};

@@ -8,8 +8,8 @@ use std::time::Duration;
 use kube::Client;
 use kube::api::ListParams;
 use parking_lot::{Mutex, MutexGuard};
-use state_machine::NodeId;
 use tokio::time::{Instant, sleep};
+use types::NodeId;
 
 use super::LeaseAges;
 use super::api::{JsonApi, TIMEOUT};

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use state_machine::{NodeId, VolumeId, Workload};
+use types::{NodeId, VolumeId, Workload};
 
 pub use cluster::Cluster;
 

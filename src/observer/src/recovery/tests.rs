@@ -2,8 +2,8 @@
 
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use state_machine::{NodeId, VolumeId};
 use testkit::objects::{NAMESPACE, launcher, pod_of, vmi};
+use types::{NodeId, VolumeId};
 
 use super::choice::{PodFacts, SWITCH, Volumes, choose, choose_without_pod, groups, without_pods};
 use super::objects::Pod;

@@ -27,11 +27,11 @@ use axum::routing::post;
 use futures::Stream;
 use kube::Client;
 use parking_lot::{Mutex, MutexGuard};
-use state_machine::truncate;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
+use types::truncate;
 
 use crate::events::Events;
 use crate::hotplug::{AllowedDeletions, Reason, Settings};

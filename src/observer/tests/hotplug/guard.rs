@@ -8,7 +8,7 @@ use observer::hotplug::{
     Settings, SpecVolume, VolumePhase, VolumeStatus, WAITING_READY_LIMIT, decide, mutate,
 };
 use observer::{Answer, NodeSeen};
-use state_machine::NodeId;
+use types::NodeId;
 
 use crate::world::{Launcher, Ms, NODES, Phase, Pod, Vmi, Volume, World};
 

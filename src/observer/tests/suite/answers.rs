@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use observer::{Answer, Health, Index, Kind, PodSeen, RecordedError, UnknownReason, Users};
 use serde_json::json;
-use state_machine::{SecondNode, VolumeId};
+use types::{SecondNode, VolumeId};
 
 use crate::cluster::{Cluster, DRIVER, VOLUME, node, second_node, volume};
 

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use observer::Index;
 use serde_json::{Value, json};
-use state_machine::{NodeId, SecondNode, VolumeId};
+use types::{NodeId, SecondNode, VolumeId};
 
 pub(crate) const DRIVER: &str = "rds.csi.srvlab.io";
 pub(crate) const VOLUME: &str = "pvc-0b4fb0c0-5f5a-4a53-a6d8-2f6f4b1ff001";

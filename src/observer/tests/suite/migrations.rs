@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use observer::{Answer, AwaitedResult, Health, Index, Kind, MigrationSeen, UnknownReason, Users};
 use serde_json::{Value, json};
-use state_machine::{SecondNode, VmResult};
+use types::{SecondNode, VmResult};
 
 use crate::cluster::{Cluster, FIRST, SECOND, node, second_node, volume};
 

@@ -7,8 +7,8 @@ use observer::{
     Answer, Health, Index, Kind, LIST_PAGE, MigrationSeen, Observer, Settings, UnknownReason, Users,
 };
 use serde_json::json;
-use state_machine::SecondNode;
 use tokio_util::sync::CancellationToken;
+use types::SecondNode;
 
 use crate::cluster::{Cluster, DRIVER, SECOND, VOLUME, node, second_node, volume};
 use crate::server::{SimulatedApiServer, client, serve};

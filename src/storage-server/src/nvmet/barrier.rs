@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use parking_lot::MutexGuard;
 use proto::BARRIER_IDS;
-use state_machine::Nqn;
+use types::Nqn;
 use uuid::Uuid;
 
 use super::Nvmet;

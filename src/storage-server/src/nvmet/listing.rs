@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
-use state_machine::{Nqn, VolumeId};
+use types::{Nqn, VolumeId};
 
 use crate::system::{Configfs, Watch};
 
@@ -82,7 +82,7 @@ impl Listing {
 mod tests {
     use std::fs;
 
-    use state_machine::Generation;
+    use types::Generation;
 
     use super::*;
     use crate::ServerConfig;

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use appliance::Remedy;
 use parking_lot::{Mutex, MutexGuard};
-use state_machine::{HostKey, Nqn, VolumeId};
 use tokio::time::Instant;
+use types::{HostKey, Nqn, VolumeId};
 use uuid::Uuid;
 
 use crate::config::ServerConfig;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use state_machine::Side;
+use types::Side;
 
 /// What the link's buffers allow.
 const MAX_RESYNC_MIB_PER_SECOND: u32 = 800;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use appliance::pair::{Action, Disk, Facts, Link, Machine, Note, Reading, Writing};
-use state_machine::Incarnation;
 use tasks::now;
 use tokio::time::Instant;
+use types::Incarnation;
 
 use super::background::Job;
 use super::files::{Item, Mark};

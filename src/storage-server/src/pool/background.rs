@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use appliance::Remedy;
-use state_machine::{SnapshotId, VolumeId};
+use types::{SnapshotId, VolumeId};
 
 use super::Pool;
 use super::guard::{Guard, Reviews};

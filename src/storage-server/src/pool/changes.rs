@@ -7,7 +7,7 @@ use appliance::{
     SnapshotSpec,
 };
 use planted::Bug;
-use state_machine::{AppliancePath, NodeId, Nqn, VolumeId};
+use types::{AppliancePath, NodeId, Nqn, VolumeId};
 
 use super::Pool;
 use super::copies::CopyError;

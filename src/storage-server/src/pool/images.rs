@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use state_machine::{AppliancePath, CopySource, SnapshotId, VolumeId};
+use types::{AppliancePath, CopySource, SnapshotId, VolumeId};
 
 use crate::error::{PoolError, Result};
 use crate::records::{Origin, Records, SnapshotRecord, VolumeRecord};

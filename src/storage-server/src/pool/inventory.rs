@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use appliance::{BackendError, ExportId, ExportReport, Inventory};
-use state_machine::{Finding, Nqn, Severity};
+use types::{Finding, Nqn, Severity};
 
 use super::Pool;
 

@@ -8,7 +8,7 @@ use appliance::{
     BackendError, BlockPage, BlockQuery, Capacity, Claim, Claimant, Disk, DiskSpec, ExportStatus,
     FenceNumber, Host, IssuedKey, PoolIdentity, Presence, StoredSnapshot, TrashEntry,
 };
-use state_machine::{AppliancePath, CopySource, FsType, NodeId, SnapshotId, VolumeId};
+use types::{AppliancePath, CopySource, FsType, NodeId, SnapshotId, VolumeId};
 
 use super::copies::MAX_STALL;
 use super::turns::Scope;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use appliance::rules::not_undone;
 use appliance::{BackendError, ExportId, Remedy, SnapshotSpec};
-use state_machine::{AppliancePath, NodeId, Nqn, VolumeId};
+use types::{AppliancePath, NodeId, Nqn, VolumeId};
 
 use super::Shared;
 use super::exports::{Exports, FoundExports};

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
-use state_machine::{SnapshotId, VolumeId};
+use types::{SnapshotId, VolumeId};
 
 use crate::caller;
 use crate::error::{PoolError, Result};

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use state_machine::VolumeId;
+use types::VolumeId;
 
 use super::Records;
 use crate::error::Result;

@@ -42,7 +42,7 @@ use appliance::{DiskSpec, ExportId, FenceNumber, PoolIdentity};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use state_machine::{AppliancePath, Generation, HostKey, NodeId, Nqn, PoolId, VolumeId};
+use types::{AppliancePath, Generation, HostKey, NodeId, Nqn, PoolId, VolumeId};
 
 use crate::config::ServerConfig;
 use crate::durable::{at, if_there};

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use state_machine::Generation;
+use types::Generation;
 
 use super::Records;
 use crate::durable::if_there;

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use appliance::SnapshotSpec;
 use serde::{Deserialize, Serialize};
-use state_machine::{ByteSize, SnapshotId, VolumeId};
+use types::{ByteSize, SnapshotId, VolumeId};
 
 use super::{Records, STATE_DIRECTORY};
 use crate::durable::if_there;

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use state_machine::{AppliancePath, VolumeId};
+use types::{AppliancePath, VolumeId};
 
 use super::{RECORD_SUFFIX, Records, random_id, to_json};
 use crate::error::Result;

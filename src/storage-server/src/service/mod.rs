@@ -24,10 +24,6 @@ use proto::storage::v1::{
     ListExportsRequest, ListUnusedFilesReply, ListUnusedFilesRequest, ListVolumesReply, ListVolumesRequest,
     Volume, VolumeLocation, VolumeSpec,
 };
-use state_machine::{
-    AppliancePath, ByteSize, CopySource, Generation, HostKey, IdError, MAX_GROUP_VOLUMES, NodeId, Nqn,
-    SnapshotId, VolumeId,
-};
 use tasks::sleep;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_stream::StreamExt;
@@ -36,6 +32,10 @@ use tonic::codegen::BoxStream;
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
 use tonic::{Request, Response, Status};
+use types::{
+    AppliancePath, ByteSize, CopySource, Generation, HostKey, IdError, MAX_GROUP_VOLUMES, NodeId, Nqn,
+    SnapshotId, VolumeId,
+};
 
 use crate::pool::{Change, Pool, Purpose};
 use workers::Work;

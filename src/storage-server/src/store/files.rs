@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use appliance::{BlockPage, file_path};
 use rustix::fs::{Advice, Mode, OFlags, fadvise, open, syncfs};
-use state_machine::{AppliancePath, VolumeId};
+use types::{AppliancePath, VolumeId};
 
 use super::allocation::{self, LockedFile};
 use super::copying::{ImageLocks, unless_sharing};

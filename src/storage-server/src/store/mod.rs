@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use appliance::BlockPage;
-use state_machine::{AppliancePath, VolumeId};
+use types::{AppliancePath, VolumeId};
 
 use crate::system::Hold;
 pub(crate) use copying::{ImageLocks, while_sharing};

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use state_machine::VolumeId;
+use types::VolumeId;
 
 use super::{Files, Store, Stored, Survey, volume_of_file};
 

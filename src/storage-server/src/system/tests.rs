@@ -6,8 +6,8 @@ use std::{fs, io};
 
 use appliance::{BackendError, Claim, DiskSpec, ExportSpec, FenceNumber, Host};
 use rustix::io::Errno;
-use state_machine::{AppliancePath, ByteSize, ClusterId, Generation, NodeId, Nqn, PoolId, VolumeId};
 use tempfile::TempDir;
+use types::{AppliancePath, ByteSize, ClusterId, Generation, NodeId, Nqn, PoolId, VolumeId};
 
 use super::disk::{Entry, Local};
 use super::*;

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
 
-use state_machine::CopySource;
+use types::CopySource;
 
 use super::helpers::*;
 use super::*;

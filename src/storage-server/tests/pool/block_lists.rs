@@ -9,7 +9,7 @@ use backend::BlockQuery;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use rustix::fs::{FallocateFlags, fallocate};
-use state_machine::{CopySource, SnapshotId};
+use types::{CopySource, SnapshotId};
 
 use super::helpers::*;
 use super::*;

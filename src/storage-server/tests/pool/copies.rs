@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use backend::{AttachmentExports, Fencing, Inspection, LinuxServer, SnapshotSpec, Volumes};
 use rustix::fs::{FallocateFlags, IFlags, fallocate, ioctl_getflags, ioctl_setflags, statvfs};
-use state_machine::{CopySource, FsType, SnapshotId};
+use types::{CopySource, FsType, SnapshotId};
 
 use super::helpers::{Mount, checked, flushes, record};
 use super::*;

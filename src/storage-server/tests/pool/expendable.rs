@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use backend::SnapshotSpec;
-use state_machine::{CopySource, SnapshotId};
+use types::{CopySource, SnapshotId};
 
 use super::helpers::*;
 use super::*;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use backend::SnapshotSpec;
 use rustix::fs::{major, minor};
-use state_machine::{CopySource, SnapshotId};
 use storage_server::Finding;
+use types::{CopySource, SnapshotId};
 
 use super::*;
 

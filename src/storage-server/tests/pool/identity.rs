@@ -1,7 +1,7 @@
 //! The pool's owner, and older copies of the pool.
 
 use backend::{Claim, Claimant, ExportId};
-use state_machine::{ClusterId, PoolId};
+use types::{ClusterId, PoolId};
 
 use super::helpers::{Attachment, assert_found, record, shell};
 use super::*;

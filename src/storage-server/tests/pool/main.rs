@@ -35,9 +35,9 @@ use std::path::{Path, PathBuf};
 use std::thread;
 
 use backend::{BackendError, DiskSpec, ExportSpec, FenceNumber, Host, KeyChange, Presence};
-use state_machine::{AppliancePath, ByteSize, Generation, NodeId, Nqn, VolumeId};
 use storage_server::{Change, Pool, Purpose, ServerConfig, Verdict};
 use tempfile::TempDir;
+use types::{AppliancePath, ByteSize, Generation, NodeId, Nqn, VolumeId};
 
 const MIB: u64 = 1 << 20;
 

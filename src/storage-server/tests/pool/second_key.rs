@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use backend::{Claim, Claimant, ExportId, SnapshotSpec};
-use state_machine::{ClusterId, CopySource, PoolId};
+use types::{ClusterId, CopySource, PoolId};
 
 use super::helpers::{Attachment, file_of, record, removal, snapshot_spec};
 use super::*;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use backend::{Claim, Keeping, TrashEntry};
-use state_machine::{ClusterId, PoolId};
+use types::{ClusterId, PoolId};
 
 use super::expendable::{
     attach_read_only, create_written, give_up_if_short, read_only, restore, settle, take,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use state_machine::{AppliancePath, Nqn, VolumeId};
+use types::{AppliancePath, Nqn, VolumeId};
 
 use super::super::script::Location;
 use super::super::slots::{Found, file_in_use_message, volume_of_disk};

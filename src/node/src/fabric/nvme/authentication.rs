@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Write};
 
 use rustix::fs::{AtFlags, Mode, OFlags, chmodat, openat};
-use state_machine::{HostKey, VolumeId};
+use types::{HostKey, VolumeId};
 
 use super::Machine;
 use super::tree::Tree;

@@ -21,9 +21,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use rustix::io::Errno;
-use state_machine::{Nqn, VolumeId};
 use tokio::net::lookup_host;
 use tokio::time::{Instant, sleep, timeout};
+use types::{Nqn, VolumeId};
 
 use super::options::options;
 use super::{Machine, NvmeFabric, POLL_MS, VolumeConnection};

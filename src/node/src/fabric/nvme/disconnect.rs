@@ -10,10 +10,10 @@ use std::collections::btree_map::Entry;
 use std::io;
 use std::time::Duration;
 
-use state_machine::{Generation, VolumeId};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::{Instant, sleep};
+use types::{Generation, VolumeId};
 
 use super::connect::CONNECT_PENDING;
 use super::tree::NvmeController;

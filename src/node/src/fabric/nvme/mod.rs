@@ -47,8 +47,8 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use state_machine::{ApplianceName, HostKey, NodeId, Nqn, VolumeId};
 use tokio::time::{Instant, sleep};
+use types::{ApplianceName, HostKey, NodeId, Nqn, VolumeId};
 use uuid::Uuid;
 
 use kernel::{Kernel, LinuxKernel};

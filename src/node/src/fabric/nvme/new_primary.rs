@@ -14,7 +14,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
-use state_machine::ApplianceName;
+use types::ApplianceName;
 
 use super::queues::write;
 use super::timeout::has_barrier;

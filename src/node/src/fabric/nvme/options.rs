@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use state_machine::{
+use types::{
     DEFAULT_CTRL_LOSS_TMO_SECONDS, DEFAULT_FAST_IO_FAIL_TMO_SECONDS, DEFAULT_KEEP_ALIVE_TMO_SECONDS,
     DEFAULT_RECONNECT_DELAY_SECONDS, Nqn,
 };
@@ -34,7 +34,7 @@ pub(super) fn options(connect: &Connect, address: IpAddr, host_nqn: &Nqn, host_i
 #[cfg(test)]
 mod tests {
     use super::*;
-    use state_machine::{HostAddress, VolumeId};
+    use types::{HostAddress, VolumeId};
 
     #[test]
     fn every_option_is_set() {

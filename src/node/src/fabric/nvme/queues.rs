@@ -22,8 +22,8 @@ use std::time::Duration;
 use proto::DURABLE_FIRMWARE;
 use rustix::fs::{Mode, OFlags, openat};
 use rustix::io::Errno;
-use state_machine::VolumeId;
 use tokio::time::{Instant, sleep};
+use types::VolumeId;
 
 use super::timeout::set_timeout;
 use super::tree::{NvmeController, Tree, is_device, is_path, read_attribute};

@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use rustix::fs::{Mode, OFlags, openat};
 use rustix::io::Errno;
-use state_machine::{Generation, Nqn};
+use types::{Generation, Nqn};
 
 use super::kernel::Kernel;
 use crate::in_use::BlockDevices;

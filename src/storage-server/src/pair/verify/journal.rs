@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
-use state_machine::Side;
+use types::Side;
 
 use super::MAX_DIFFERENCES;
 use super::compare::Difference;

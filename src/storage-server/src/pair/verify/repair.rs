@@ -5,7 +5,7 @@
 use std::io;
 use std::time::Duration;
 
-use state_machine::Side;
+use types::Side;
 
 use super::compare::{Difference, unchanged};
 use super::journal::Directory;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use appliance::Remedy;
-use state_machine::Side;
+use types::Side;
 
 use super::journal::{Directory, Journal, SIDES};
 use crate::config::ServerConfig;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use state_machine::Side;
 use tasks::{block_for, now};
 use tokio::time::Instant;
+use types::Side;
 
 use super::compare::{BLOCK, Copies, Sum};
 use super::mail::{self, Answer, Question};

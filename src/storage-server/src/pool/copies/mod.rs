@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use appliance::{BackendError, DiskSpec, ExportId, SnapshotSpec};
 use parking_lot::Mutex;
-use state_machine::{CopySource, FsType, VolumeId};
+use types::{CopySource, FsType, VolumeId};
 
 use super::images::Images;
 use super::index::Index;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use appliance::{BackendError, BlockPage, BlockQuery, SnapshotSpec, StoredSnapshot};
-use state_machine::{ByteSize, CopySource, SnapshotContent, SnapshotId, VolumeId};
+use types::{ByteSize, CopySource, SnapshotContent, SnapshotId, VolumeId};
 
 use super::{Copies, CopyError, Prepared};
 use crate::error::{PoolError, Result};

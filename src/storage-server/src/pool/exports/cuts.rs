@@ -1,7 +1,7 @@
 //! The end of exports, for the controllers and for an operator.
 
 use appliance::ExportId;
-use state_machine::{Generation, NodeId, Nqn, VolumeId};
+use types::{Generation, NodeId, Nqn, VolumeId};
 
 use super::Exports;
 use crate::error::{PoolError, Result};

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use appliance::{BackendError, Host, IssuedKey};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use parking_lot::Mutex;
-use state_machine::{HostKey, Nqn, VolumeId};
+use types::{HostKey, Nqn, VolumeId};
 
 use crate::error::{PoolError, Result};
 use crate::nvmet::Nvmet;

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use appliance::{BackendError, DiskSpec, ExportSpec, ExportStatus, Host, Remedy};
-use state_machine::{Generation, Refusal, VolumeId};
+use types::{Generation, NotWritable, VolumeId};
 
 use super::Shared;
 use super::images::{Images, lacks_record};
@@ -132,7 +132,7 @@ impl Exports {
     ) -> Result<()> {
         // Only a ledger that was rebuilt from a PersistentVolume written by hand does not know.
         if !spec.is_read_only && record.origin.is_some() {
-            return Err(PoolError::Conflict(Refusal::ReadOnly { volume: spec.volume.clone() }.to_string()));
+            return Err(PoolError::Conflict(NotWritable(&spec.volume).to_string()));
         }
         let file = self.images.file_of(record);
         let export = export_record(&spec.volume, wanted, image.id);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use appliance::{ExportId, Remedy};
-use state_machine::Nqn;
+use types::Nqn;
 
 use super::Exports;
 use crate::error::{PoolError, Result};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use state_machine::{NodeId, Nqn, VolumeId};
+use types::{NodeId, Nqn, VolumeId};
 
 use super::Exports;
 use crate::error::Result;

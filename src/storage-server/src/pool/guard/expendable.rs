@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use state_machine::SnapshotId;
+use types::SnapshotId;
 
 use super::Expendables;
 use crate::error::Result;

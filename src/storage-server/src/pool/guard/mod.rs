@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use state_machine::{SnapshotId, VolumeId};
+use types::{SnapshotId, VolumeId};
 
 use super::Shared;
 use super::copies::Copies;

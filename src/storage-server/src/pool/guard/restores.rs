@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use appliance::SnapshotSpec;
-use state_machine::VolumeId;
 use tokio::time::Instant;
+use types::VolumeId;
 
 use crate::error::{PoolError, Result};
 use crate::pool::Shared;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use state_machine::{ByteSize, Generation, Nqn, SnapshotId, VolumeId};
+use types::{ByteSize, Generation, Nqn, SnapshotId, VolumeId};
 
 use super::trashed::Trashed;
 use crate::pool::turns::Key;

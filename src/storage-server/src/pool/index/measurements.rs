@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use state_machine::VolumeId;
+use types::VolumeId;
 
 use super::Index;
 use crate::caller;

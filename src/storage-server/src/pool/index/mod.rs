@@ -19,8 +19,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use state_machine::{SnapshotId, VolumeId};
 use tokio::time::Instant;
+use types::{SnapshotId, VolumeId};
 
 use super::Shared;
 use super::images::Images;

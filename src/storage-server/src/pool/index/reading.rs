@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use state_machine::{SnapshotId, VolumeId};
+use types::{SnapshotId, VolumeId};
 
 use super::entries::{Entries, Member};
 use super::{Index, Place, Recorded, Sighting, SnapshotEntry, Trashed, VolumeEntry};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use appliance::{DEFAULT_TRASH_SECONDS, TrashEntry};
-use state_machine::VolumeId;
 use tokio::time::Instant;
+use types::VolumeId;
 
 use crate::records::TrashRecord;
 use crate::store::Stored;
@@ -101,7 +101,7 @@ impl Trashed {
 
 #[cfg(test)]
 mod tests {
-    use state_machine::AppliancePath;
+    use types::AppliancePath;
 
     use super::*;
 

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use appliance::{BackendError, MAX_TRASH_ENTRIES};
-use state_machine::VolumeId;
+use types::VolumeId;
 
 use super::Trash;
 use crate::caller;

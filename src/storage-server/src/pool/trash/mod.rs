@@ -12,7 +12,7 @@ use appliance::{
     BackendError, DEFAULT_TRASH_SECONDS, DiskSpec, Keeping, MAX_LABEL_BYTES, TrashEntry, TrashTotals,
 };
 use parking_lot::Mutex;
-use state_machine::{AppliancePath, VolumeId};
+use types::{AppliancePath, VolumeId};
 
 use super::Shared;
 use super::images::Images;

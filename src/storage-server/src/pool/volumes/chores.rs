@@ -8,8 +8,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use state_machine::VolumeId;
 use tokio_util::sync::CancellationToken;
+use types::VolumeId;
 
 use super::Volumes;
 use crate::caller;

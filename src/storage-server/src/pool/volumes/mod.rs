@@ -15,7 +15,7 @@ use std::sync::Arc;
 use appliance::rules::{check_create, check_export, check_resize, check_size};
 use appliance::{BackendError, Disk, DiskSpec, Keeping, Presence, file_path};
 use parking_lot::Mutex;
-use state_machine::{AppliancePath, VolumeId};
+use types::{AppliancePath, VolumeId};
 
 use super::Shared;
 use super::exports::Exports;

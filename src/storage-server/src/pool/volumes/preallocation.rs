@@ -6,7 +6,7 @@
 //! No piece races with a guest. A new volume is not exported before it is whole, and a growth only appends.
 
 use appliance::BackendError;
-use state_machine::VolumeId;
+use types::VolumeId;
 
 use super::Volumes;
 use crate::error::Result;

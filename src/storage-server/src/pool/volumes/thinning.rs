@@ -2,7 +2,7 @@
 //!
 //! No system call frees a range only if it is still zeros. So this runs only while the volume has no export.
 
-use state_machine::VolumeId;
+use types::VolumeId;
 
 use super::Volumes;
 use crate::error::Result;

@@ -225,12 +225,9 @@ fn the_source_address_is_that_of_the_route_on_a_kernel_that_does_not_show_it() {
     let addresses = || Vec::from_iter(fixture.fabric.source_addresses(&NodeId::parse("a").unwrap()).unwrap());
     add_controller(&fixture.machine, "nvme1", &nqn(), HOST, "live");
     assert_eq!(addresses(), [""; 0], "no Linux server sees a connection to RouterOS");
-    let prefix = state_machine::Nqn::parse(PREFIX.trim_end_matches(':')).unwrap();
-    let export = state_machine::Nqn::of_attachment(
-        &prefix,
-        &state_machine::VolumeId::parse("pvc-2").unwrap(),
-        state_machine::Generation(1),
-    );
+    let prefix = types::Nqn::parse(PREFIX.trim_end_matches(':')).unwrap();
+    let export =
+        types::Nqn::of_attachment(&prefix, &types::VolumeId::parse("pvc-2").unwrap(), types::Generation(1));
     add_controller(&fixture.machine, "nvme0", export.unwrap().as_str(), HOST, "live");
     assert_eq!(addresses(), ["10.0.0.5"]);
     fixture.machine.write("sys/class/nvme/nvme0/address", "traddr=127.0.0.77,trsvcid=4420\n");

@@ -12,7 +12,7 @@ use std::fs;
 use testkit::wait_for;
 
 use rustix::io::Errno;
-use state_machine::HostAddress;
+use types::HostAddress;
 
 use super::simulated::*;
 use super::*;
