@@ -10,7 +10,6 @@ pub mod certificates;
 pub mod choice;
 pub mod cluster_certificates;
 pub mod ctl;
-mod durable;
 mod failure;
 pub mod logging;
 pub mod open_files;

@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
+use linux::own_thread;
 use types::{IoLimits, VolumeId};
 
 use crate::fabric::{Connection, Device, Observed};
 use crate::io_max::IoMax;
 use crate::operations::Operations;
 use crate::outcome::NodeError;
-use crate::own_thread;
 use crate::volumes::NodeVolumes;
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -27,7 +27,6 @@ mod metrics;
 mod mounts;
 mod operations;
 mod outcome;
-mod own_thread;
 mod ownership;
 mod plugin;
 mod pod_processes;
@@ -44,9 +43,7 @@ mod stats;
 mod steps;
 mod storage_ports;
 mod sysfs;
-mod tool;
 mod trim;
-mod under_way;
 mod undo;
 mod volume_io;
 mod volume_limit;
@@ -56,13 +53,15 @@ pub use channel::{ChannelError, connect_lazily};
 pub use config::{Deadlines, FabricConfig, NodeConfig, TlsFiles};
 #[doc(hidden)]
 pub use mounts::count_mounts;
-pub use mounts::{Content, Probe, probe_disk};
 pub use run::{RunError, run};
 pub use steps::Step;
 pub use storage_ports::{Network, StoragePort, StoragePorts};
 
 /// For the simulator, which runs the [`Plugin`](machine::Plugin) on a model of a machine.
 pub mod machine {
+    pub use linux::DeviceError;
+    pub use linux::tool::ToolError;
+
     pub use crate::fabric::{
         Connect, Connection, Connections, Device, DeviceId, ExportConnection, Fabric, FabricError, Observed,
     };
@@ -70,11 +69,11 @@ pub mod machine {
     pub use crate::in_use::IncompleteCheck;
     pub use crate::kubelet_files::KubeletFiles;
     pub use crate::mounts::{
-        BindOptions, BlockTarget, Capacity, Hold, MountEntry, MountError, MountOptions, Mounts, Usage,
+        BindOptions, BlockTarget, Capacity, Content, Hold, MountEntry, MountError, MountOptions, Mounts,
+        Usage,
     };
     pub use crate::plugin::{Machine, Plugin};
     pub use crate::reconcile::KubeletPaths;
     pub use crate::service::NodeService;
-    pub use crate::tool::ToolError;
     pub use crate::volume_io::{IoByVolume, VolumeIo};
 }

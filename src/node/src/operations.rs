@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::future::Future;
 use std::time::Duration;
 
+use linux::under_way::UnderWay;
 use tasks::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -15,7 +16,6 @@ use types::{NodeId, VolumeId};
 
 use crate::metrics::Metrics;
 use crate::outcome::NodeError;
-use crate::under_way::UnderWay;
 
 #[derive(Debug)]
 pub(crate) struct Operations {

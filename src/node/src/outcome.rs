@@ -5,6 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
+use linux::DeviceError;
+use linux::tool::ToolError;
 use thiserror::Error;
 use tonic::{Code, Status};
 use types::{Generation, VolumeId};
@@ -12,7 +14,6 @@ use types::{Generation, VolumeId};
 use crate::fabric::{DeviceId, FabricError};
 use crate::gateway::GatewayError;
 use crate::mounts::MountError;
-use crate::tool::ToolError;
 
 #[derive(Debug, Error)]
 pub(crate) enum NodeError {
@@ -124,15 +125,18 @@ impl NodeError {
                 MountError::Foreign { .. }
                 | MountError::Damaged { .. }
                 | MountError::Refused { .. }
-                | MountError::Held { .. },
+                | MountError::Device(DeviceError::Held { .. }),
             ) => Code::FailedPrecondition,
             // How far it came is unknown.
             Self::Mount(
-                MountError::TimedOut { .. }
-                | MountError::Tool(ToolError::TimedOut { .. } | ToolError::StillRuns { .. }),
+                MountError::Device(DeviceError::TimedOut { .. })
+                | MountError::Device(DeviceError::Tool(
+                    ToolError::TimedOut { .. } | ToolError::StillRuns { .. },
+                )),
             ) => Code::Unavailable,
             Self::Mount(
-                MountError::Tool(ToolError::Start { .. } | ToolError::Failed { .. }) | MountError::Io { .. },
+                MountError::Device(DeviceError::Tool(ToolError::Start { .. } | ToolError::Failed { .. }))
+                | MountError::Device(DeviceError::Io { .. }),
             ) => Code::Internal,
         }
     }

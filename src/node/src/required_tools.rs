@@ -5,7 +5,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use crate::tool::TOOL_PATH;
+use linux::tool::TOOL_PATH;
 
 /// Each tool and its Debian package.
 const REQUIRED: &[(&str, &str)] = &[
@@ -57,7 +57,7 @@ mod tests {
         assert_eq!(missing_in(&path), ["mount (Debian's package mount)", "umount (Debian's package mount)"]);
     }
 
-    /// The tools in calls of [`crate::tool`], and the `mkfs` tools, which are chosen by name.
+    /// The tools in calls of [`linux::tool`], and the `mkfs` tools, which are chosen by name.
     fn called_in(source: &str) -> BTreeSet<String> {
         let calls =
             ["tool::run(\"", "tool::succeed(\""].into_iter().flat_map(|call| source.split(call).skip(1));

@@ -6,6 +6,7 @@
 use std::path::Path;
 
 use csi::parse::{NodePath, NodeStats};
+use linux::DeviceError;
 use types::{FsType, VolumeId};
 
 use crate::condition::{Condition, VolumeHealth};
@@ -86,7 +87,7 @@ impl NodeVolumes {
         };
         match measured.await {
             Ok(usage) => Ok(Some(VolumeUsage::FileSystem(usage))),
-            Err(error @ MountError::TimedOut { .. }) => {
+            Err(error @ MountError::Device(DeviceError::TimedOut { .. })) => {
                 health.usage_timeout = Some(error.to_string());
                 Ok(None)
             }

@@ -9,11 +9,10 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use futures::future::join_all;
+use linux::tool::{self, ToolError};
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 use types::HostAddress;
-
-use crate::tool::{self, ToolError};
 
 const TABLE: &str = "inet rds_csi_pods";
 const INTERVAL: Duration = Duration::from_secs(10);

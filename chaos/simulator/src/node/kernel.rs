@@ -11,11 +11,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use invariants::history;
-use node::Content;
 use node::machine::{
-    BindOptions, BlockTarget, Connect, Connection, Connections, Device, DeviceId, ExportConnection, Fabric,
-    FabricError, Hold, IncompleteCheck, IoByVolume, KubeletFiles, KubeletPaths, MountEntry, MountError,
-    MountOptions, Mounts, Observed, Usage,
+    BindOptions, BlockTarget, Connect, Connection, Connections, Content, Device, DeviceError, DeviceId,
+    ExportConnection, Fabric, FabricError, Hold, IncompleteCheck, IoByVolume, KubeletFiles, KubeletPaths,
+    MountEntry, MountError, MountOptions, Mounts, Observed, Usage,
 };
 use state_machine::{ApplianceName, FsType, Nqn, VolumeId};
 
@@ -47,7 +46,11 @@ fn device(volume: &VolumeId, used: DeviceUse) -> Device {
 }
 
 fn not_modelled<T>(path: &Path) -> Result<T, MountError> {
-    Err(MountError::Io { action: "simulate", path: path.to_owned(), source: ErrorKind::Unsupported.into() })
+    Err(MountError::Device(DeviceError::Io {
+        action: "simulate",
+        path: path.to_owned(),
+        source: ErrorKind::Unsupported.into(),
+    }))
 }
 
 impl Kernel {
@@ -204,7 +207,7 @@ impl Mounts for Kernel {
         if generation.is_some() && self.world.write(&device.volume, generation, None).is_some() {
             return Ok(());
         }
-        Err(MountError::TimedOut { path: device.path.clone(), limit_ms: CHANGE_MS.1 })
+        Err(MountError::Device(DeviceError::TimedOut { path: device.path.clone(), limit_ms: CHANGE_MS.1 }))
     }
 
     async fn check(&self, _: &Device, _: FsType) -> Result<(), MountError> {

@@ -9,17 +9,17 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Args;
 use flate2::bufread::GzDecoder;
+use linux::atomic;
 use proto::operator::v1::{
     BackupRequest, FilePart, ListVolumesReply, RestorePart, RestoreReply, TakeInPart, TakeInReply,
 };
+use text::units;
 use tonic::{Code, Status};
 
 use super::access::Access;
 use super::{call, render};
-use crate::durable;
 use crate::failure::Failure;
 use crate::table::Table;
-use text::units;
 
 /// The file name for standard input or output.
 const STANDARD: &str = "-";
@@ -145,7 +145,7 @@ fn last_line(file: &[u8]) -> &[u8] {
 
 /// Replaces the file atomically: an older backup with the same name is kept until the new one is on disk.
 fn write_durably(path: &Path, file: &[u8]) -> io::Result<()> {
-    durable::replace(path, file, tempfile::NamedTempFile::new_in).map(drop)
+    atomic::replace(path, file, tempfile::NamedTempFile::new_in).map(drop)
 }
 
 fn read(name: &str) -> Result<Vec<u8>, Failure> {

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use linux::tool;
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep};
 use types::VolumeId;
@@ -23,7 +24,6 @@ use super::{
 };
 use crate::in_use::{Claimed, Coverage, InUse, IncompleteCheck, LinuxBlockDevices, Roots};
 use crate::sysfs::{has_device, parse_number, read_if_there};
-use crate::tool;
 use crate::volume_io::{self, IoByVolume};
 
 /// Timeout of `losetup`, in ms.

@@ -23,8 +23,8 @@ pub(crate) use loop_device::LoopFabric;
 pub(crate) use nvme::{DEFAULT_NR_IO_QUEUES, NvmeFabric, NvmeSettings};
 
 use crate::in_use::{Claimed, InUse, IncompleteCheck};
-use crate::tool::ToolError;
 use crate::volume_io::IoByVolume;
+use linux::tool::ToolError;
 
 /// Identifies a device while it exists.
 #[derive(Debug, Clone, PartialEq, Eq)]

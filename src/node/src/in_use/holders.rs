@@ -7,8 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use linux::own_thread;
+
 use super::{CHECK_LIMIT_MS, Check, InUse, IncompleteCheck, block, shorten};
-use crate::own_thread;
 use crate::sysfs::Number;
 
 impl InUse {

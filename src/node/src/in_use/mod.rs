@@ -40,9 +40,9 @@ use tokio::time::{Instant, sleep};
 
 pub(crate) use kernel::{BlockDevices, LinuxBlockDevices};
 
-use crate::own_thread;
 use crate::sysfs::{Number, at};
-use crate::under_way::UnderWay;
+use linux::own_thread;
+use linux::under_way::UnderWay;
 
 /// Maximum number of holders in a message.
 const MAX_NAMED: usize = 8;

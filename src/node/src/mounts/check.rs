@@ -15,11 +15,12 @@
 use std::ffi::OsStr;
 use std::time::Duration;
 
+use linux::DeviceError;
+use linux::tool;
 use types::FsType;
 
 use super::MountError;
 use crate::fabric::Device;
-use crate::tool;
 
 /// Timeout, in ms: a file system of some TB with logged errors is read completely. kubelet's request times
 /// out earlier, and its retries report that the stage is still running.
@@ -49,7 +50,7 @@ pub(super) async fn check(device: &Device, fs_type: FsType) -> Result<(), MountE
     let limit = Duration::from_millis(CHECK_LIMIT_MS);
     let output = tool::run("e2fsck", &[OsStr::new("-p"), device.path.as_os_str()], limit).await?;
     if output.code == Some(OPERATIONAL_ERROR) && output.error_output().contains(IN_USE) {
-        return Err(MountError::Held { path: device.path.clone() });
+        return Err(MountError::Device(DeviceError::Held { path: device.path.clone() }));
     }
     let Some(failure) = failure(output.code) else {
         if output.code == Some(REPAIRED) {

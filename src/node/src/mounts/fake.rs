@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
+use linux::DeviceError;
 use serde::{Deserialize, Serialize};
 use tokio::fs;
 use types::{FsType, VolumeId};
@@ -261,7 +262,7 @@ impl Mounts for FakeMounts {
 
     async fn usage(&self, path: &Path) -> Result<Usage, MountError> {
         if self.record_at(path).await?.hangs {
-            return Err(MountError::TimedOut { path: path.to_path_buf(), limit_ms: 0 });
+            return Err(MountError::Device(DeviceError::TimedOut { path: path.to_path_buf(), limit_ms: 0 }));
         }
         // The usage of the real file system that has the directory.
         usage_of(path).map_err(MountError::io("measure", path))

@@ -14,11 +14,11 @@
 use std::ffi::OsStr;
 use std::time::Duration;
 
+use linux::tool;
 use types::FsType;
 
 use super::MountError;
 use crate::fabric::Device;
-use crate::tool;
 
 /// The extended option of `mke2fs` that turns off discards.
 const NO_DISCARD: &str = "nodiscard";

@@ -13,18 +13,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use linux::bounded::{Pending, with_timeout};
+use linux::content;
+use linux::tool::{self, ToolError};
 use rustix::fs::{StatVfsMountFlags, major, minor, statvfs};
 use types::FsType;
 
-use super::bounded::{Pending, with_timeout};
 use super::health::{self, usage_of};
 use super::{
     BindOptions, BlockTarget, Content, EMPTY_FS_TYPE, EMPTY_SOURCE, Hold, MountEntry, MountError,
-    MountOptions, Mounts, Usage, check, content, discard, format, mountinfo,
+    MountOptions, Mounts, Usage, check, discard, format, mountinfo,
 };
 use crate::fabric::{Device, DeviceId};
 use crate::in_use::Roots;
-use crate::tool::{self, ToolError};
 
 /// Timeout of a mount, in ms: replaying a large journal takes time.
 const MOUNT_LIMIT_MS: u64 = 110_000;
@@ -87,7 +88,7 @@ impl Mounts for KernelMounts {
     }
 
     async fn content(&self, device: &Device) -> Result<Content, MountError> {
-        content::content(device, &self.pending).await
+        Ok(content::of_volume(&device.path, device.size_bytes, &self.pending).await?)
     }
 
     async fn format(&self, device: &Device, fs_type: FsType, options: &[String]) -> Result<(), MountError> {
@@ -99,7 +100,7 @@ impl Mounts for KernelMounts {
     }
 
     async fn is_claimed(&self, device: &Device) -> Result<bool, MountError> {
-        content::is_claimed(&device.path).await
+        Ok(content::is_claimed(&device.path).await?)
     }
 
     async fn mount(&self, device: &Device, path: &Path, options: &MountOptions) -> Result<(), MountError> {
@@ -214,7 +215,7 @@ impl Mounts for KernelMounts {
 
     async fn usage(&self, path: &Path) -> Result<Usage, MountError> {
         let mounted_at = path.to_path_buf();
-        self.pending.with_timeout(READ_LIMIT_MS, "measure", path, move || usage_of(&mounted_at)).await
+        Ok(self.pending.with_timeout(READ_LIMIT_MS, "measure", path, move || usage_of(&mounted_at)).await?)
     }
 
     async fn stopped(&self, entry: &MountEntry) -> Result<Option<String>, MountError> {
@@ -223,7 +224,7 @@ impl Mounts for KernelMounts {
         }
         let mounted_at = entry.path.clone();
         let open = move || health::stopped_by_opening(&mounted_at);
-        self.pending.with_timeout(READ_LIMIT_MS, "open", &entry.path, open).await
+        Ok(self.pending.with_timeout(READ_LIMIT_MS, "open", &entry.path, open).await?)
     }
 
     async fn logged_errors(&self, device: &Device, fs_type: FsType) -> Result<u64, MountError> {
@@ -233,9 +234,10 @@ impl Mounts for KernelMounts {
 
     async fn trim(&self, entry: &MountEntry, bytes: Range<u64>) -> Result<(), MountError> {
         let mount = entry.clone();
-        self.trimming
+        Ok(self
+            .trimming
             .with_timeout(TRIM_LIMIT_MS, "trim", &entry.path, move || discard::free_blocks(&mount, bytes))
-            .await
+            .await?)
     }
 
     async fn grow(&self, device: &Device, mounted_at: &Path, fs_type: FsType) -> Result<(), MountError> {

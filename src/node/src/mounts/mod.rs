@@ -3,10 +3,7 @@
 //! The kernel's mount table is the only record; there is no state file. [`KernelMounts`] is for production,
 //! `FakeMounts` keeps its table in files on a fake machine.
 
-mod blank;
-mod bounded;
 mod check;
-mod content;
 mod discard;
 #[cfg(feature = "fake")]
 mod fake;
@@ -14,7 +11,6 @@ mod format;
 mod health;
 mod kernel;
 mod mountinfo;
-mod signatures;
 
 use std::fs::File;
 use std::io;
@@ -22,11 +18,11 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
+use linux::DeviceError;
+pub use linux::content::Content;
 use thiserror::Error;
 use types::FsType;
 
-pub(crate) use bounded::with_timeout;
-pub use content::{Probe, probe_disk};
 #[cfg(feature = "fake")]
 pub(crate) use fake::FakeMounts;
 pub(crate) use kernel::KernelMounts;
@@ -37,7 +33,7 @@ pub fn count_mounts(mountinfo: &str) -> Result<usize, String> {
 }
 
 use crate::fabric::{Device, DeviceId};
-use crate::tool::ToolError;
+use linux::tool::ToolError;
 
 /// The file system of [`Mounts::mount_empty`].
 const EMPTY_FS_TYPE: &str = "tmpfs";
@@ -55,16 +51,6 @@ pub struct MountEntry {
     pub options: Vec<String>,
     /// Whether the mount or its file system is read-only.
     pub read_only: bool,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Content {
-    /// Proven: no known signature, and zeros wherever a file system would have data.
-    Empty,
-    /// One supported file system.
-    FileSystem(FsType),
-    /// Anything else, also if damaged or ambiguous, with a description. Never formatted.
-    Unclear(String),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -136,9 +122,7 @@ pub struct Capacity {
 #[derive(Debug, Error)]
 pub enum MountError {
     #[error(transparent)]
-    Tool(#[from] ToolError),
-    #[error("cannot {action} {}: {source}", path.display())]
-    Io { action: &'static str, path: PathBuf, source: io::Error },
+    Device(#[from] DeviceError),
     /// The path has something that the driver did not create.
     #[error("{} is {what}; it is left alone: remove it by hand if nothing needs it", path.display())]
     Foreign {
@@ -146,13 +130,6 @@ pub enum MountError {
         /// Completes "the path is …".
         what: &'static str,
     },
-    /// The device is in exclusive use, so its content may be about to change.
-    #[error(
-        "{} is in exclusive use, for example by a formatting or checking tool that still runs; retry when that \
-         has ended",
-        path.display()
-    )]
-    Held { path: PathBuf },
     /// The file system must be repaired before it is mounted.
     #[error(
         "the {} on {} cannot be mounted as it is: {error_output}; repair it by hand with {}; it is not \
@@ -180,14 +157,17 @@ pub enum MountError {
         /// Message of mount(8).
         error_output: String,
     },
-    /// The file system did not respond in time, as happens when its device is lost.
-    #[error("{} did not answer within {limit_ms} ms; check that the server is reachable", path.display())]
-    TimedOut { path: PathBuf, limit_ms: u64 },
 }
 
 impl MountError {
     pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
-        move |source| Self::Io { action, path: path.to_path_buf(), source }
+        move |source| DeviceError::io(action, path)(source).into()
+    }
+}
+
+impl From<ToolError> for MountError {
+    fn from(error: ToolError) -> Self {
+        Self::Device(error.into())
     }
 }
 
@@ -208,7 +188,7 @@ pub trait Mounts: Send + Sync + 'static {
     /// exclusive. Fails if the path does not open this device.
     async fn hold(&self, device: &Device) -> Result<Hold, MountError>;
 
-    /// Determines what is on the device. [`MountError::Held`] if it is in exclusive use.
+    /// Determines what is on the device. [`DeviceError::Held`] if it is in exclusive use.
     async fn content(&self, device: &Device) -> Result<Content, MountError>;
 
     /// Creates a file system, with options for its tool. Only allowed if the content is [`Content::Empty`].

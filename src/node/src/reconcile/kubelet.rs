@@ -17,10 +17,11 @@ use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use linux::bounded::with_timeout;
 use serde::Deserialize;
 use types::VolumeId;
 
-use crate::mounts::{MountError, with_timeout};
+use crate::mounts::MountError;
 
 /// Timeout, in ms.
 const READ_LIMIT_MS: u64 = 10_000;

@@ -1,6 +1,6 @@
 //! Decides whether a disk may be erased, and formats it.
 //!
-//! The proof of emptiness is the nodes' ([`node::probe_disk`]). An interrupted `mkfs.xfs` leaves a disk that is not empty, so
+//! The proof of emptiness is the nodes' ([`probe_disk`]). An interrupted `mkfs.xfs` leaves a disk that is not empty, so
 //! the disk gets a mark before it is formatted. The mark permits a new attempt only if nothing comes before it on the disk, or a
 //! superblock that `mkfs.xfs` has not finished. The kernel mounts no such file system, so it has never had data.
 
@@ -11,7 +11,7 @@ use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use node::{Content, Probe};
+use linux::content::{Content, Probe, probe_disk};
 use rustix::fs::OFlags;
 use state_machine::FsType;
 use uuid::Uuid;
@@ -106,7 +106,7 @@ impl Disk {
             size(self.size_bytes),
             size(MIN_BYTES)
         );
-        let probe = node::probe_disk(&self.path, self.size_bytes).await?;
+        let probe = probe_disk(&self.path, self.size_bytes).await?;
         let probe = probe.context(
             "the disk is in use, as by LVM, md, ZFS or a mount in a container; name an unused disk",
         )?;
@@ -231,7 +231,7 @@ impl Disk {
 
     /// For the inside of a new LUKS header on a disk that was proven to be empty. Afterwards it is [`State::Erasable`].
     pub(super) async fn mark_noise_as_empty(&self) -> Result<()> {
-        let probe = node::probe_disk(&self.path, self.size_bytes).await?;
+        let probe = probe_disk(&self.path, self.size_bytes).await?;
         let has_content = !matches!(probe, Some(Probe::DataAt(_) | Probe::Content(Content::Empty)));
         ensure!(!has_content, "{self} is in use, or has got a signature since it was encrypted");
         let disk = OpenOptions::new().write(true).open(&self.path)?;

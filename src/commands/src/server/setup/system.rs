@@ -8,9 +8,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use linux::atomic;
 use tempfile::{Builder, NamedTempFile};
-
-use crate::durable;
 
 /// Searched after `PATH`, which lacks some of them after `su`.
 const TOOL_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
@@ -86,8 +85,8 @@ pub(super) fn write(path: &Path, content: &[u8], mode: u32) -> Result<()> {
         next.as_file().set_permissions(Permissions::from_mode(mode))?;
         Ok(next)
     };
-    let directory = durable::replace(path, content, create)
-        .with_context(|| format!("cannot write {}", path.display()))?;
+    let directory =
+        atomic::replace(path, content, create).with_context(|| format!("cannot write {}", path.display()))?;
     // With SELinux, sshd reads only keys that have their label.
     if has("restorecon") {
         tool("restorecon", &[]).with(directory).with(path).run()?;

@@ -20,6 +20,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use linux::own_thread::{self, Unfinished};
 use rustix::io::Errno;
 use tokio::net::lookup_host;
 use tokio::time::{Instant, sleep, timeout};
@@ -28,7 +29,6 @@ use types::{Nqn, VolumeId};
 use super::options::options;
 use super::{Machine, NvmeFabric, POLL_MS, VolumeConnection};
 use crate::fabric::{Connect, Device, Fabric, FabricError, Observed};
-use crate::own_thread::{self, Unfinished};
 
 /// Number of attempts to connect a subsystem that has no device.
 const CONNECT_TRIES: usize = 2;

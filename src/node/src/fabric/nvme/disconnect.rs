@@ -10,6 +10,7 @@ use std::collections::btree_map::Entry;
 use std::io;
 use std::time::Duration;
 
+use linux::own_thread;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::{Instant, sleep};
@@ -19,7 +20,6 @@ use super::connect::CONNECT_PENDING;
 use super::tree::NvmeController;
 use super::{NvmeFabric, POLL_MS};
 use crate::fabric::FabricError;
-use crate::own_thread;
 
 /// Deletions in progress, by the name of the NVMe controller.
 type Deletions = BTreeMap<String, oneshot::Receiver<io::Result<()>>>;

@@ -47,25 +47,23 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use linux::own_thread;
+use linux::under_way::UnderWay;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use types::{ApplianceName, HostKey, NodeId, Nqn, VolumeId};
 use uuid::Uuid;
-
-use kernel::{Kernel, LinuxKernel};
-use read_only::ReadOnlyConnections;
-use tree::{BlockDevice, NvmeController, Tree};
-
-use parking_lot::Mutex;
 
 use super::{
     Connect, Connection, Connections, Device, DeviceId, ExportConnection, Fabric, FabricError, Observed,
     claim_by_number, holders_by_number,
 };
 use crate::in_use::{BlockDevices, Claimed, Coverage, InUse, IncompleteCheck, LinuxBlockDevices, Roots};
-use crate::own_thread;
 use crate::sysfs::has_device;
-use crate::under_way::UnderWay;
 use crate::volume_io;
+use kernel::{Kernel, LinuxKernel};
+use read_only::ReadOnlyConnections;
+use tree::{BlockDevice, NvmeController, Tree};
 
 pub(crate) use options::DEFAULT_NR_IO_QUEUES;
 

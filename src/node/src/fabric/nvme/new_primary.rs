@@ -13,6 +13,7 @@ use std::os::fd::OwnedFd;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use linux::own_thread;
 use rustix::io::Errno;
 use types::ApplianceName;
 
@@ -20,7 +21,6 @@ use super::queues::write;
 use super::timeout::has_barrier;
 use super::tree::{NvmeController, Tree, read_attribute};
 use super::{Machine, NvmeFabric};
-use crate::own_thread;
 use crate::sysfs::is_gone;
 
 const DELAY: &str = "reconnect_delay";

@@ -19,6 +19,8 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::Duration;
 
+use linux::own_thread;
+use linux::under_way::Mark;
 use proto::DURABLE_FIRMWARE;
 use rustix::fs::{Mode, OFlags, openat};
 use rustix::io::Errno;
@@ -28,9 +30,7 @@ use types::VolumeId;
 use super::timeout::set_timeout;
 use super::tree::{NvmeController, Tree, is_device, is_path, read_attribute};
 use super::{Machine, NvmeFabric, POLL_MS};
-use crate::own_thread;
 use crate::sysfs::{at, is_gone, names_in};
-use crate::under_way::Mark;
 
 const MAX_TRANSFER_KB: u64 = 1024;
 const NO_CACHE: &str = "write through";

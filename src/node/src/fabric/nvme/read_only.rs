@@ -10,6 +10,7 @@ use std::fs::File;
 use std::io;
 use std::time::Duration;
 
+use linux::{own_thread, tool};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::ioctl::{Ioctl, IoctlOutput, Opcode, ioctl, opcode};
 
@@ -17,7 +18,6 @@ use super::tree::{NvmeController, Tree};
 use super::{Machine, NvmeFabric};
 use crate::fabric::{Connect, Device, FabricError};
 use crate::sysfs::read_if_there;
-use crate::{own_thread, tool};
 
 const LIMIT: Duration = Duration::from_secs(10);
 

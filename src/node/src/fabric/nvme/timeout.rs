@@ -13,13 +13,13 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
+use linux::own_thread;
 use proto::BARRIER_IDS;
 use rustix::io::Errno;
 
 use super::queues::write;
 use super::tree::{NvmeController, Tree, is_device, is_path, read_attribute};
 use super::{Machine, NvmeFabric};
-use crate::own_thread;
 use crate::sysfs::{at, is_gone, names_in};
 
 /// 23 days. The kernel has no value for "never", and mishandles those above 2^31.

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::MountError;
+use crate::DeviceError;
 use crate::own_thread::{self, Unfinished};
 use crate::under_way::UnderWay;
 
@@ -17,38 +17,38 @@ use crate::under_way::UnderWay;
 const THREAD: &str = "mounts";
 
 /// Runs `work` and stops waiting for it after `limit_ms`.
-pub(crate) async fn with_timeout<T: Send + 'static>(
+pub async fn with_timeout<T: Send + 'static>(
     limit_ms: u64,
     action: &'static str,
     path: &Path,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, MountError> {
+) -> Result<T, DeviceError> {
     let failed = |unfinished| match unfinished {
-        Unfinished::TimedOut { .. } => MountError::TimedOut { path: path.to_path_buf(), limit_ms },
+        Unfinished::TimedOut { .. } => DeviceError::TimedOut { path: path.to_path_buf(), limit_ms },
         Unfinished::Start(_) | Unfinished::Panicked => {
-            MountError::io(action, path)(io::Error::other(unfinished))
+            DeviceError::io(action, path)(io::Error::other(unfinished))
         }
     };
     let result = own_thread::start(THREAD, work, drop).map_err(failed)?;
     let result = own_thread::wait(result, Duration::from_millis(limit_ms)).await.map_err(failed)?;
-    result.map_err(MountError::io(action, path))
+    result.map_err(DeviceError::io(action, path))
 }
 
 /// Paths with a call that has not returned.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Pending(Arc<UnderWay<PathBuf>>);
+pub struct Pending(Arc<UnderWay<PathBuf>>);
 
 impl Pending {
     /// Like [`with_timeout`], but times out at once while an earlier call for `path` still hangs.
-    pub(super) async fn with_timeout<T: Send + 'static>(
+    pub async fn with_timeout<T: Send + 'static>(
         &self,
         limit_ms: u64,
         action: &'static str,
         path: &Path,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
-    ) -> Result<T, MountError> {
+    ) -> Result<T, DeviceError> {
         let Some(mark) = self.0.begin(path.to_path_buf()) else {
-            return Err(MountError::TimedOut { path: path.to_path_buf(), limit_ms });
+            return Err(DeviceError::TimedOut { path: path.to_path_buf(), limit_ms });
         };
         let work = move || {
             let _until_finished = mark;
@@ -74,9 +74,9 @@ mod tests {
             Ok(())
         };
         let first = pending.with_timeout(20, "look at", path, hangs).await;
-        assert!(matches!(first, Err(MountError::TimedOut { limit_ms: 20, .. })));
+        assert!(matches!(first, Err(DeviceError::TimedOut { limit_ms: 20, .. })));
         let second = pending.with_timeout(60_000, "look at", path, || Ok(())).await;
-        assert!(matches!(second, Err(MountError::TimedOut { .. })), "a second thread was started");
+        assert!(matches!(second, Err(DeviceError::TimedOut { .. })), "a second thread was started");
         pending.with_timeout(60_000, "look at", Path::new("/other"), || Ok(())).await.unwrap();
 
         resume.send(()).unwrap();

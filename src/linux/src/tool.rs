@@ -15,7 +15,7 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 /// The fixed `PATH` of the tools. Their locale is fixed too, so that messages are in English.
-pub(crate) const TOOL_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+pub const TOOL_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The longest message of a tool in an error, in characters.
 const MAX_COMPLAINT_CHARS: usize = 512;
 /// The most output of a tool that is kept, in bytes.
@@ -41,16 +41,16 @@ pub enum ToolError {
 }
 
 #[derive(Debug)]
-pub(crate) struct ToolOutput {
+pub struct ToolOutput {
     /// The exit status; `None` if a signal ended the tool.
-    pub(crate) code: Option<i32>,
-    pub(crate) stdout: String,
-    pub(crate) stderr: String,
+    pub code: Option<i32>,
+    pub stdout: String,
+    pub stderr: String,
 }
 
 impl ToolOutput {
     /// The tool's error message on one line, shortened.
-    pub(crate) fn error_output(&self) -> String {
+    pub fn error_output(&self) -> String {
         let text = if self.stderr.trim().is_empty() { &self.stdout } else { &self.stderr };
         let line = text.split_whitespace().collect::<Vec<_>>().join(" ");
         line.chars().take(MAX_COMPLAINT_CHARS).collect()
@@ -58,11 +58,7 @@ impl ToolOutput {
 }
 
 /// Runs `tool` and accepts any exit status.
-pub(crate) async fn run(
-    tool: &'static str,
-    arguments: &[&OsStr],
-    limit: Duration,
-) -> Result<ToolOutput, ToolError> {
+pub async fn run(tool: &'static str, arguments: &[&OsStr], limit: Duration) -> Result<ToolOutput, ToolError> {
     let mut child = Command::new(tool)
         .args(arguments)
         .env_clear()
@@ -108,7 +104,7 @@ async fn stop(tool: &'static str, mut child: Child, limit: Duration) -> ToolErro
 }
 
 /// Runs `tool`, and fails unless its exit status is 0.
-pub(crate) async fn succeed(
+pub async fn succeed(
     tool: &'static str,
     arguments: &[&OsStr],
     limit: Duration,

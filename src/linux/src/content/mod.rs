@@ -8,6 +8,9 @@
 //! The claim is not kept: every tool started meanwhile for another volume would inherit it until its own
 //! program starts, and it would block the tool that formats or checks this device.
 
+mod blank;
+mod signatures;
+
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
@@ -17,13 +20,12 @@ use std::time::Duration;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use tokio::time::{Instant, sleep};
+use types::FsType;
 
-use super::blank::find_data;
-use super::bounded::{Pending, with_timeout};
-use super::signatures::{self, Signature};
-use super::{Content, MountError};
-use crate::fabric::Device;
-use crate::tool;
+use crate::bounded::{Pending, with_timeout};
+use crate::{DeviceError, tool};
+use blank::find_data;
+use signatures::Signature;
 
 /// Timeout of each check, in ms.
 const PROBE_LIMIT_MS: u64 = 60_000;
@@ -31,6 +33,16 @@ const PROBE_LIMIT_MS: u64 = 60_000;
 const SHORT_LIVED_HOLDER_MS: u64 = 2_000;
 /// Poll interval during that time, in ms.
 const CLAIM_POLL_MS: u64 = 50;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Content {
+    /// Proven: no known signature, and zeros wherever a file system would have data.
+    Empty,
+    /// One supported file system.
+    FileSystem(FsType),
+    /// Anything else, also if damaged or ambiguous, with a description. Never formatted.
+    Unclear(String),
+}
 
 /// What the checks found on a device that is not in use.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,8 +52,9 @@ pub enum Probe {
     DataAt(u64),
 }
 
-pub(super) async fn content(device: &Device, pending: &Pending) -> Result<Content, MountError> {
-    Ok(match probe_unused(&device.path, device.size_bytes, &[], pending).await? {
+/// What a volume's device contains.
+pub async fn of_volume(path: &Path, size_bytes: u64, pending: &Pending) -> Result<Content, DeviceError> {
+    Ok(match probe_unused(path, size_bytes, &[], pending).await? {
         Probe::Content(content) => content,
         Probe::DataAt(offset) => Content::Unclear(format!("no known signature, but data at byte {offset}")),
     })
@@ -51,7 +64,7 @@ pub(super) async fn content(device: &Device, pending: &Pending) -> Result<Conten
 pub async fn probe_disk(path: &Path, size_bytes: u64) -> io::Result<Option<Probe>> {
     // An empty partition has an entry in its disk's table, which is no content.
     match probe_unused(path, size_bytes, &["--no-part-details"], &Pending::default()).await {
-        Err(MountError::Held { .. }) => Ok(None),
+        Err(DeviceError::Held { .. }) => Ok(None),
         other => other.map(Some).map_err(io::Error::other),
     }
 }
@@ -62,7 +75,7 @@ async fn probe_unused(
     size_bytes: u64,
     options: &[&str],
     pending: &Pending,
-) -> Result<Probe, MountError> {
+) -> Result<Probe, DeviceError> {
     wait_until_free(path).await?;
     let found = probe(path, size_bytes, options, pending).await?;
     wait_until_free(path).await?;
@@ -74,7 +87,7 @@ async fn probe(
     size_bytes: u64,
     options: &[&str],
     pending: &Pending,
-) -> Result<Probe, MountError> {
+) -> Result<Probe, DeviceError> {
     let arguments = ["--probe", "--output", "export"].iter().chain(options).map(OsStr::new);
     let arguments = Vec::from_iter(arguments.chain([path.as_os_str()]));
     let probe = tool::run("blkid", &arguments, Duration::from_millis(PROBE_LIMIT_MS)).await?;
@@ -90,7 +103,7 @@ async fn probe(
     Ok(data_at.await?.map_or(Probe::Content(Content::Empty), Probe::DataAt))
 }
 
-pub(super) async fn is_claimed(path: &Path) -> Result<bool, MountError> {
+pub async fn is_claimed(path: &Path) -> Result<bool, DeviceError> {
     let device = path.to_path_buf();
     let open = move || {
         let flags = OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC;
@@ -104,11 +117,11 @@ pub(super) async fn is_claimed(path: &Path) -> Result<bool, MountError> {
 }
 
 /// Waits until the device is not in exclusive use, for at most [`SHORT_LIVED_HOLDER_MS`].
-async fn wait_until_free(path: &Path) -> Result<(), MountError> {
+async fn wait_until_free(path: &Path) -> Result<(), DeviceError> {
     let until = Instant::now() + Duration::from_millis(SHORT_LIVED_HOLDER_MS);
     while is_claimed(path).await? {
         if Instant::now() >= until {
-            return Err(MountError::Held { path: path.to_path_buf() });
+            return Err(DeviceError::Held { path: path.to_path_buf() });
         }
         sleep(Duration::from_millis(CLAIM_POLL_MS)).await;
     }
@@ -118,12 +131,10 @@ async fn wait_until_free(path: &Path) -> Result<(), MountError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fabric::DeviceId;
     use std::os::unix::fs::FileExt;
     use std::path::PathBuf;
     use std::process::Command;
     use tempfile::TempDir;
-    use types::{FsType, VolumeId};
 
     /// Size of the images, in bytes: mkfs.xfs takes no less than 300 MiB. They are sparse.
     const IMAGE_BYTES: u64 = 512 << 20;
@@ -159,13 +170,7 @@ mod tests {
     }
 
     async fn content_of(image: &Image) -> Content {
-        let device = Device {
-            volume: VolumeId::parse("pvc-1").unwrap(),
-            id: DeviceId::Number { major: 7, minor: 0 },
-            path: image.path.clone(),
-            size_bytes: IMAGE_BYTES,
-        };
-        content(&device, &Pending::default()).await.unwrap()
+        of_volume(&image.path, IMAGE_BYTES, &Pending::default()).await.unwrap()
     }
 
     #[track_caller]
@@ -238,17 +243,11 @@ mod tests {
     #[tokio::test]
     async fn an_unreadable_device_is_an_error() {
         let (image, pending) = (image(&[]), Pending::default());
-        let device = |path: &Path, size_bytes| Device {
-            volume: VolumeId::parse("pvc-1").unwrap(),
-            id: DeviceId::Number { major: 7, minor: 0 },
-            path: path.to_path_buf(),
-            size_bytes,
-        };
-        assert!(content(&device(Path::new("/no/such/device"), 1 << 20), &pending).await.is_err());
+        assert!(of_volume(Path::new("/no/such/device"), 1 << 20, &pending).await.is_err());
         assert!(
-            content(&device(&image.path, IMAGE_BYTES + 4096), &pending).await.is_err(),
+            of_volume(&image.path, IMAGE_BYTES + 4096, &pending).await.is_err(),
             "the device is shorter than its size"
         );
-        assert_unclear(content(&device(&image.path, 0), &pending).await.unwrap(), "size of the device is 0");
+        assert_unclear(of_volume(&image.path, 0, &pending).await.unwrap(), "size of the device is 0");
     }
 }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 #[derive(Debug)]
-pub(crate) struct UnderWay<K> {
+pub struct UnderWay<K> {
     shared: Arc<Shared<K>>,
 }
 
@@ -29,24 +29,24 @@ impl<K> Default for UnderWay<K> {
 
 impl<K: Ord + Clone> UnderWay<K> {
     /// Marks `key` as in progress; `None` if it already is.
-    pub(crate) fn begin(&self, key: K) -> Option<Mark<K>> {
+    pub fn begin(&self, key: K) -> Option<Mark<K>> {
         let mut keys = self.shared.keys.lock();
         keys.insert(key.clone()).then(|| Mark { shared: self.shared.clone(), key })
     }
 
-    pub(crate) fn all(&self) -> BTreeSet<K> {
+    pub fn all(&self) -> BTreeSet<K> {
         self.shared.keys.lock().clone()
     }
 
     /// Returns when any work has ended since the last call. For one waiter only.
-    pub(crate) async fn ended(&self) {
+    pub async fn ended(&self) {
         self.shared.ended.notified().await;
     }
 }
 
 /// Keeps its key in progress until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Mark<K: Ord> {
+pub struct Mark<K: Ord> {
     shared: Arc<Shared<K>>,
     key: K,
 }

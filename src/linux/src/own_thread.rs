@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 #[derive(Debug, Error)]
-pub(crate) enum Unfinished {
+pub enum Unfinished {
     #[error("cannot start a thread: {0}")]
     Start(io::Error),
     /// The call still runs.
@@ -25,7 +25,7 @@ pub(crate) enum Unfinished {
 
 /// Starts `work` on a new thread. If the receiver is gone when it ends, the thread passes the result to
 /// `late`.
-pub(crate) fn start<T: Send + 'static>(
+pub fn start<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
     late: impl FnOnce(T) + Send + 'static,
@@ -41,7 +41,7 @@ pub(crate) fn start<T: Send + 'static>(
 }
 
 /// Waits for a result for at most `limit`. After a timeout the result goes to `late`: it is never lost.
-pub(crate) async fn wait<T>(mut result: oneshot::Receiver<T>, limit: Duration) -> Result<T, Unfinished> {
+pub async fn wait<T>(mut result: oneshot::Receiver<T>, limit: Duration) -> Result<T, Unfinished> {
     match timeout(limit, &mut result).await {
         Ok(result) => result.map_err(|_| Unfinished::Panicked),
         Err(_) => {

@@ -7,7 +7,18 @@ use std::path::Path;
 use tempfile::NamedTempFile;
 
 /// `create` makes the new file in the directory of `path`. Returns that directory.
-pub(crate) fn replace<'a>(
+pub fn replace<'a>(
+    path: &'a Path,
+    content: &[u8],
+    create: impl FnOnce(&'a Path) -> io::Result<NamedTempFile>,
+) -> io::Result<&'a Path> {
+    let directory = replace_unsynced(path, content, create)?;
+    File::open(directory)?.sync_all()?;
+    Ok(directory)
+}
+
+/// As [`replace`], but a power cut may bring back the old file until the directory is synced.
+pub fn replace_unsynced<'a>(
     path: &'a Path,
     content: &[u8],
     create: impl FnOnce(&'a Path) -> io::Result<NamedTempFile>,
@@ -17,6 +28,5 @@ pub(crate) fn replace<'a>(
     new.write_all(content)?;
     new.as_file().sync_all()?;
     new.persist(path)?;
-    File::open(directory)?.sync_all()?;
     Ok(directory)
 }
