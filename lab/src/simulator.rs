@@ -5,12 +5,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Args;
+use commands::Failure;
+use commands::settings;
+use commands::termination::stop_token;
 use routeros_simulator::{Latencies, NvmetTarget, Pool, Simulator, SimulatorConfig};
 use serde::{Deserialize, Serialize};
-
-use commands::Failure;
-use commands::services::stop_token;
-use commands::settings;
 
 /// Valid settings with every required setting, as [`settings::read`] needs them.
 const SAMPLE: &str = r#"

@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use commands::certificates::{Authority, Owner};
+use certificates::{Authority, Owner};
 use csi_client::with_timeout;
 use lab::dev::Cluster;
 use proto::node::v1::RegisterRequest;

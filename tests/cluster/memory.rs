@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use commands::certificates::{Authority, Owner};
+use certificates::{Authority, Owner};
 use csi_client::create;
 use futures::future::try_join_all;
 use lab::dev::{Appliance, Cluster};

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use commands::certificates::{Authority, Owner};
+use certificates::{Authority, Owner};
 use csi_client::{create, with_timeout};
 use proto::node::v1::node_gateway_client::NodeGatewayClient;
 use proto::node::v1::{AttachmentPhase, DescribeVolumesRequest};

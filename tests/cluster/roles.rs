@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use axum::body::Body;
-use commands::certificates::{Authority, CertificateFiles, Owner};
+use certificates::{Authority, CertificateFiles, Owner};
 use csi_client::with_timeout;
 use futures::StreamExt;
 use proto::leader::v1::SightsRequest;

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use commands::certificates::{Authority, Owner};
+use certificates::{Authority, Owner};
 use csi_client::create;
 use proto::operator::v1::StatusRequest;
 use proto::operator::v1::operator_client::OperatorClient;

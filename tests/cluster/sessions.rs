@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use commands::certificates::{Authority, Owner};
+use certificates::{Authority, Owner};
 use csi_client::{Csi, Volume, create, rwx_block};
 use proto::node::v1::NodeReport;
 use proto::node::v1::node_gateway_client::NodeGatewayClient;

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use backend::ApplianceKind;
 use clap::Parser;
-use commands::ctl::AccessFile;
 use controller::ControllerConfig;
+use ctl::AccessFile;
 use node::{FabricConfig, NodeConfig};
 use rds_csi::Arguments;
 use routeros_simulator::generate_client_key;

@@ -16,8 +16,8 @@ use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use commands::server::XFS_FEATURES;
 use futures::future::try_join_all;
+use server_admin::XFS_FEATURES;
 use tests::vm::nbd::Cache;
 use tests::vm::{Artifacts, Contents, Kernel, cipher, run_isolated};
 use tokio::time::timeout;

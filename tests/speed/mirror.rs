@@ -1,7 +1,7 @@
 //! The pool of a mirrored pair, with both servers' DRBD in this machine: each has its own modelled disk, and the link is the
 //! loopback. The options are those of the server's program, and the metadata is at the end of each disk.
 
-use commands::server::{DRBD_DISK_OPTIONS, DRBD_LINK_OPTIONS, XFS_FEATURES};
+use server_admin::{DRBD_DISK_OPTIONS, DRBD_LINK_OPTIONS, XFS_FEATURES};
 use tests::vm::nbd::Cache;
 
 /// Succeeds also if there is no mirror.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use commands::certificates::CertificateFiles;
+use certificates::CertificateFiles;
 use csi_client::with_timeout;
 use lab::dev::{Cluster, ClusterBuilder};
 use lab::http;

@@ -1,7 +1,7 @@
 //! Moves a Linux server's pool to a simulated disk (`tests/src/vm/volatile_disk.rs`), whose power can be cut without a reboot.
 
 use anyhow::{Result, ensure};
-use commands::server::XFS_FEATURES;
+use server_admin::XFS_FEATURES;
 use tests::vm::nbd::Cache;
 use tests::vm::volatile_disk::FUSE_SUFFIX;
 use tests::vm::{EXTRAS, Guest, POOL, VmLab, cipher};

@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, ensure};
 use clap::Args;
-use commands::ctl::{self, Access};
 use commands::output::print;
 use commands::table::Table;
+use ctl::Access;
 use proto::csi::v1::ListVolumesRequest;
 
 use super::frame::{Bench, Figures, compare, millis, publishes_in_turns, timed_call};

@@ -88,7 +88,7 @@ async fn failures<T, F: Future<Output = Result<T, Status>>>(request: impl Fn() -
     let mut failed = 0;
     loop {
         let Some(status) = request().await.err() else { return Ok(failed) };
-        eprintln!("a request failed: {}", commands::ctl::describe(&status));
+        eprintln!("a request failed: {}", ctl::describe(&status));
         failed += 1;
         ensure!(failed < MAX_ATTEMPTS, "a request failed {failed} times");
         tokio::time::sleep(RETRY_PAUSE).await;

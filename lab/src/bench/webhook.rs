@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use certificates::{Authority, Owner};
 use clap::Args;
-use commands::certificates::{Authority, Owner};
 use commands::output::print;
 use commands::table::Table;
 use observer::hotplug::{Settings, WAITING_READY_LIMIT};

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use csi_client::{Csi, Kubelet, Volume};
+use ctl::{Access, AccessFile};
 use proto::csi::v1::controller_client::ControllerClient;
 use proto::csi::v1::identity_client::IdentityClient;
 use proto::csi::v1::node_client::NodeClient;
@@ -14,7 +15,6 @@ use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 
 use super::cluster::Cluster;
-use commands::ctl::{Access, AccessFile};
 
 const STATUS_TIMEOUT_MS: u64 = 500;
 const POLL_INTERVAL_MS: u64 = 5;

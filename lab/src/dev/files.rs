@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use certificates::{Authority, CertificateFiles, Owner};
+use ctl::AccessFile;
 use routeros_simulator::generate_client_key;
 use serde::Serialize;
 use storage_server::{Pool, ServerConfig};
@@ -13,8 +15,6 @@ use super::external_appliance::ExternalAppliance;
 use super::layout::{Appliance, ControllerLayout, Fabric, Layout, NodeLayout, SIMULATOR, STORAGE_SERVER};
 use super::servers::Server;
 use crate::simulator::{SimulatedLatencies, SimulatedPool, SimulatorSettings};
-use commands::certificates::{Authority, CertificateFiles, Owner};
-use commands::ctl::AccessFile;
 
 /// The pool of the simulated appliance, whose name is also its mount point.
 const POOL: &str = "storage-pool";
@@ -418,7 +418,8 @@ mod tests {
     use super::super::layout::LayoutOptions;
     use super::*;
     use crate::dev::tests::TURN;
-    use commands::services::{ReplicaArguments, controller_config, node_config};
+    use controller::command::{ReplicaArguments, controller_config};
+    use node::command::node_config;
 
     fn read(layout: &Layout, name: &str) -> String {
         fs::read_to_string(layout.config_path(name)).unwrap()

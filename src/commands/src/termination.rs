@@ -11,10 +11,20 @@ use anyhow::Context;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
+use crate::Failure;
+
 /// Exit status after a second signal: the one that a shell reports for SIGINT.
 const STATUS_INTERRUPTED: i32 = 130;
 /// Exit status of a process whose parent is gone.
 const STATUS_ORPHANED: i32 = 4;
+
+/// The token that a signal cancels. With `exit_with_parent`, the process also exits when its parent is gone.
+pub fn stop_token(exit_with_parent: bool) -> Result<CancellationToken, Failure> {
+    if exit_with_parent {
+        with_parent();
+    }
+    Ok(on_signal()?)
+}
 
 /// Returns a token that the first SIGTERM or SIGINT cancels. The second signal exits the process.
 pub fn on_signal() -> anyhow::Result<CancellationToken> {

@@ -4,6 +4,7 @@
 //! Both are in [`Core`], which the simulator runs too. [`run`] adds the servers, the operators' services and the
 //! ledger's backups. At shutdown, [`run`] transfers leadership before it stops serving. A fatal storage error ends the process.
 
+pub mod command;
 mod config;
 mod core;
 mod csi_service;
@@ -27,7 +28,6 @@ pub use config::{
     ControllerConfig, HotplugConfig, KubernetesConfig, LedgerBackupsConfig, LimitsConfig, NamedAppliance,
     OrphansConfig, Peer, RecoveryConfig, RecoveryMode, Tls, VolumeDefaults,
 };
-pub use csi::parse::host_address;
 pub use csi_service::{ControllerService, MAX_VOLUMES};
 pub use kubernetes::observe::Observe;
 pub use leading::Panicked;

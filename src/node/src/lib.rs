@@ -7,6 +7,7 @@
 
 mod block_targets;
 mod channel;
+pub mod command;
 mod condition;
 mod config;
 mod credentials;

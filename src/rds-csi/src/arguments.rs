@@ -1,13 +1,14 @@
 //! The command line: global flags and the list of commands. Each command's own flags are defined beside it.
 
+use certificates::command::CertificatesArguments;
 use clap::{Parser, Subcommand};
-
-use commands::cluster_certificates::CertificatesArguments;
-use commands::ctl::CtlArguments;
 use commands::logging::LoggingArguments;
-use commands::server::ServerArguments;
-use commands::services::{ControllerArguments, NodeArguments, ReplicaArguments};
-use commands::validate::ValidateArguments;
+use controller::command::{ControllerArguments, ReplicaArguments};
+use ctl::CtlArguments;
+use node::command::NodeArguments;
+use server_admin::ServerArguments;
+
+use crate::validate::ValidateArguments;
 #[cfg(feature = "development")]
 use lab::bench::BenchArguments;
 #[cfg(feature = "development")]

@@ -1,9 +1,10 @@
-//! The command line of the program `rds-csi`. The package `commands` has the driver's commands, and `lab` those
-//! for development, which only the feature `development` includes.
+//! The command line of the program `rds-csi`. It only dispatches: each role's package has its command, and `lab`
+//! those for development, which only the feature `development` includes.
 
 mod arguments;
 mod manual;
 mod program;
+mod validate;
 
 pub use arguments::{Arguments, Program};
 

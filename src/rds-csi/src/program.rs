@@ -3,12 +3,12 @@
 use commands::output::print;
 #[cfg(feature = "development")]
 use commands::termination;
-use commands::{Failure, cluster_certificates, ctl, logging, server, services, validate};
+use commands::{Failure, logging};
 #[cfg(feature = "development")]
 use lab::{bench, dev, simulator};
 
 use crate::arguments::{Arguments, Program};
-use crate::manual;
+use crate::{manual, validate};
 
 /// `deploy/version` looks for this in the program's file: it cannot run a program of another architecture.
 const VERSION_MARK: &str = concat!("<rds-csi version ", env!("BUILD_VERSION"), ">");
@@ -54,16 +54,16 @@ impl Arguments {
 
     async fn dispatch(self) -> Result<(), Failure> {
         match self.program {
-            Program::Controller(arguments) => services::controller(&arguments).await,
-            Program::Node(arguments) => services::node(&arguments).await,
+            Program::Controller(arguments) => controller::command::run(&arguments).await,
+            Program::Node(arguments) => node::command::run(&arguments).await,
             #[cfg(feature = "development")]
             Program::Simulator(arguments) => simulator::run(&arguments).await,
             #[cfg(feature = "development")]
             Program::Dev(dev) => dev::run(dev, self.logging.log.as_deref(), termination::on_signal()?).await,
-            Program::StorageServer(arguments) => server::run(arguments).await,
+            Program::StorageServer(arguments) => server_admin::run(arguments).await,
             Program::Ctl(ctl) => ctl::run(ctl).await,
-            Program::HandOver(replica) => services::hand_over(&replica).await,
-            Program::Certificates(arguments) => cluster_certificates::run(&arguments).await,
+            Program::HandOver(replica) => controller::command::hand_over(&replica).await,
+            Program::Certificates(arguments) => certificates::command::run(&arguments).await,
             Program::Validate(arguments) => validate::run(&arguments),
             Program::Completions { shell } => Ok(print(&manual::completions(shell))?),
             Program::Man => Ok(print(&manual::man_page().map_err(anyhow::Error::new)?)?),

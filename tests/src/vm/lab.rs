@@ -5,7 +5,7 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 
 use anyhow::{Context, Result};
-use commands::certificates::{Authority, Owner};
+use certificates::{Authority, Owner};
 use csi_client::{Csi, Kubelet};
 use lab::dev::{Appliance, Cluster, ExternalAppliance};
 use tonic::transport::Endpoint;

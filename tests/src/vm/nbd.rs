@@ -41,7 +41,7 @@ impl Cache {
 
     /// As `storage-server setup` mounts XFS on such a disk.
     pub fn xfs_options(self) -> &'static str {
-        if self == Self::None { "defaults" } else { commands::server::XFS_OPTION_WITH_CACHE }
+        if self == Self::None { "defaults" } else { server_admin::XFS_OPTION_WITH_CACHE }
     }
 
     pub fn name(self) -> &'static str {

@@ -10,7 +10,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use backend::pair::Note;
-use commands::server::XFS_FEATURES;
+use server_admin::XFS_FEATURES;
 use state_machine::Side;
 
 use super::artifacts::Kernel;

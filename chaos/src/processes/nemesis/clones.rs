@@ -7,8 +7,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use commands::certificates::CertificateFiles;
+use certificates::CertificateFiles;
 use csi_client::{Csi, Kubelet};
+use invariants::history::Installed;
 use proto::leader::v1::SightsRequest;
 use proto::leader::v1::leader_client::LeaderClient;
 use proto::leader::v1::node_sight::Sight;
@@ -20,7 +21,6 @@ use uuid::Uuid;
 
 use super::{FaultOutcome, Nemesis};
 use crate::processes::lab::{LOG_FILTER, Lab};
-use invariants::history::Installed;
 
 /// How long the original and the clone run at the same time, in ms.
 const BOTH_RUN_MS: std::ops::Range<u64> = 1_500..4_000;

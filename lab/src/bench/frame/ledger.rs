@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use anyhow::{Context, anyhow, ensure};
-use commands::certificates::{Authority, Owner};
-use commands::ctl::{Access, AccessFile};
+use certificates::{Authority, Owner};
+use ctl::{Access, AccessFile};
 use proto::operator::v1::StatusReply;
 use proto::peer::v1::peer_client::PeerClient;
 use proto::peer::v1::{ProposeRequest, propose_reply};

@@ -6,7 +6,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::Context;
-use commands::certificates::{Authority, Owner};
+use certificates::{Authority, Owner};
 use proto::node::v1::node_gateway_client::NodeGatewayClient;
 use proto::node::v1::{NodeReport, RegisterRequest, VolumeReport};
 use rand::Rng;

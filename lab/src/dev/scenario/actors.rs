@@ -8,6 +8,7 @@ use anyhow::{Context as _, ensure};
 use backend::Backend;
 use controller::ControllerConfig;
 use csi_client::{Context, Csi, Kubelet, retry, rwx_block, with_timeout};
+use ctl::{code_name, describe};
 use proto::operator::v1::{GetVolumeRequest, ListMigrationsRequest, Migration, Volume};
 use state_machine::CLUSTER_VERSION;
 use tonic::{Code, Status};
@@ -15,7 +16,6 @@ use tonic::{Code, Status};
 use super::overdue::{event_timeout, poll_until};
 use super::timeline::Step;
 use crate::dev::cluster::{Cluster, ClusterBuilder};
-use commands::ctl::{code_name, describe};
 
 /// Time limit for one call, which may include an election and the appliance's latencies.
 const CALL_LIMIT_MS: u64 = 20_000;

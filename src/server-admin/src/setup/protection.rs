@@ -1,0 +1,126 @@
+//! The settings that close a new pool. They are not the defaults, because they could cut off a node of an existing pool.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+
+use anyhow::{Result, anyhow};
+use storage_server::{ServerConfig, pair};
+
+use super::invitation::Invitation;
+use super::pair::PairStep;
+use super::settings::new_settings;
+use super::step::Step;
+use super::system::{self, tool};
+use super::{Plan, network};
+use crate::instance::Instance;
+
+pub(super) struct Protection {
+    instance: Instance,
+    listen: SocketAddr,
+    /// If the kernel can authenticate, which is known only once its module is loaded.
+    require_authentication: bool,
+    only_nodes: bool,
+}
+
+/// Has to be last: its step precedes the one after which the pool is no longer new. Edited settings are left alone.
+///
+/// `address` is that of a single server. The second server of a pair does as the first, so that a takeover refuses no node.
+pub(super) fn examine(
+    plan: &mut Plan,
+    instance: &Instance,
+    config: &ServerConfig,
+    address: Option<IpAddr>,
+    invitation: Option<&Invitation>,
+) -> Result<()> {
+    let mounts = plan.steps.iter().any(|step| matches!(step, Step::Mount(_)));
+    let creates = |step: &Step| match invitation {
+        Some(_) => matches!(step, Step::Pair(PairStep::Settings(..))),
+        None => matches!(step, Step::Format(..)) || (!mounts && matches!(step, Step::Init)),
+    };
+    let Some(at) = plan.steps.iter().position(creates) else { return Ok(()) };
+    let (require_authentication, only_nodes) =
+        invitation.map_or((true, true), |other| (other.require_authentication, other.only_nodes));
+    let path = instance.settings();
+    if system::read(&path)?.is_some_and(|found| found != unedited(instance, config.listen).into_bytes()) {
+        if only_nodes && !config.only_nodes {
+            plan.warnings.push(format!(
+                "{} was edited, and stays as it is; to close the pool, set listen, only_nodes and require_authentication",
+                path.display()
+            ));
+        }
+    } else if require_authentication || only_nodes {
+        let own = address
+            .filter(|address| address.is_ipv4() == config.listen.is_ipv4() && network::is_own(*address));
+        let listen = own.map_or(config.listen, |own| SocketAddr::new(own, config.listen.port()));
+        let protection =
+            Protection { instance: instance.clone(), listen, require_authentication, only_nodes };
+        plan.steps.insert(at, Step::Protect(protection));
+    }
+    Ok(())
+}
+
+fn unedited(instance: &Instance, listen: SocketAddr) -> String {
+    new_settings(instance, listen.is_ipv6(), listen.port())
+}
+
+impl Protection {
+    pub(super) fn apply(&self, config: &ServerConfig) -> Result<()> {
+        let text = self.text(config.listen, pair::can_authenticate(config)?);
+        system::write(&self.instance.settings(), text.as_bytes(), 0o644)?;
+        // The package may have started the service, which reads `listen` only once.
+        tool("systemctl", &["try-restart", &self.instance.pool_unit()]).succeeds();
+        Ok(())
+    }
+
+    /// The settings after [`Protection::apply`].
+    pub(super) fn result(&self) -> Result<ServerConfig> {
+        crate::read(&self.instance, &self.instance.settings())
+            .map_err(|mistakes| anyhow!(mistakes.join("; ")))
+    }
+
+    fn text(&self, before: SocketAddr, can_authenticate: bool) -> String {
+        let required = self.require_authentication && can_authenticate;
+        let text = unedited(&self.instance, before)
+            .replace("; these are the defaults", "")
+            .replace(&before.to_string(), &self.listen.to_string())
+            .replace("require_authentication = false", &format!("require_authentication = {required}"));
+        format!(
+            "{text}\n# Admit only the cluster's nodes to the port. Turn it off for nodes behind NAT.\nonly_nodes = {}\n",
+            self.only_nodes
+        )
+    }
+}
+
+impl fmt::Display for Protection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let nodes = if self.only_nodes { ", admit only the cluster's nodes" } else { "" };
+        let keys =
+            if self.require_authentication { ", require authentication if this kernel has it" } else { "" };
+        write!(f, "set the pool to listen on {}{nodes}{keys}", self.listen)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_pool_requires_authentication_only_if_its_kernel_has_it() {
+        for (before, listen, can) in
+            [("0.0.0.0:4420", "192.0.2.2:4420", true), ("[::]:4421", "[2001:db8::2]:4421", false)]
+        {
+            let listen: SocketAddr = listen.parse().unwrap();
+            let protection = Protection {
+                instance: Instance::default(),
+                listen,
+                require_authentication: true,
+                only_nodes: true,
+            };
+            let config = crate::parse(&protection.text(before.parse().unwrap(), can)).unwrap();
+            assert_eq!(
+                (config.listen, config.require_authentication, config.only_nodes),
+                (listen, can, true)
+            );
+        }
+    }
+}
