@@ -13,7 +13,7 @@ const SOURCES: [&str; 5] = [
     include_str!("../../src/controller/src/metrics/mod.rs"),
     include_str!("../../src/controller/src/metrics/hotplug.rs"),
     include_str!("../../src/controller/src/metrics/pair.rs"),
-    include_str!("../../src/node/src/metrics.rs"),
+    include_str!("../../src/node/src/monitoring/metrics.rs"),
 ];
 
 /// Name and type of each metric in the documentation.

@@ -12,12 +12,12 @@ use serde::{Deserialize, Serialize};
 use types::{BootId, NodeId, Nqn};
 use uuid::Uuid;
 
+use crate::fabric::storage_ports::StoragePorts;
 use crate::fabric::{DEFAULT_NR_IO_QUEUES, NvmeSettings};
-use crate::identity::{NodeIdentity, host_id, host_nqn};
+use crate::gateway::identity::{NodeIdentity, host_id, host_nqn};
 use crate::in_use::Roots;
-use crate::steps::Step;
-use crate::storage_ports::StoragePorts;
-use crate::volume_limit::{memory_bytes, volume_limit};
+use crate::limits::volume_limit::{memory_bytes, volume_limit};
+use crate::service::steps::Step;
 
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 /// machine-id(5).

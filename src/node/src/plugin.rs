@@ -12,17 +12,17 @@ use tokio_util::sync::CancellationToken;
 use crate::config::NodeConfig;
 use crate::fabric::Fabric;
 use crate::gateway::Gateway;
-use crate::identity::NodeIdentity;
-use crate::kubelet_files::KubeletFiles;
-use crate::labels::NodeLabels;
-use crate::metrics::Metrics;
+use crate::gateway::identity::NodeIdentity;
+use crate::gateway::labels::NodeLabels;
+use crate::kubelet::files::KubeletFiles;
+use crate::monitoring::metrics::Metrics;
 use crate::mounts::Mounts;
-use crate::operations::Operations;
 use crate::reconcile::Reconciler;
 use crate::service::NodeService;
+use crate::service::operations::Operations;
+use crate::service::steps::{Step, Steps};
+use crate::service::volumes::NodeVolumes;
 use crate::session::Session;
-use crate::steps::{Step, Steps};
-use crate::volumes::NodeVolumes;
 
 /// How often the settings of all devices are checked, also while the controllers are away.
 const QUEUE_INTERVAL: Duration = Duration::from_secs(10);

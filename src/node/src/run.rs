@@ -16,16 +16,16 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::codegen::BoxFuture;
 
-use crate::channel::{ChannelError, to_controllers};
 use crate::config::{FabricSettings, NodeConfig, Settings};
 use crate::fabric::{Fabric, LoopFabric, NvmeFabric};
-use crate::http::{Observable, routes};
-use crate::kubelet_files::LocalKubelet;
-use crate::labels::NodeLabels;
+use crate::gateway::channel::{ChannelError, to_controllers};
+use crate::gateway::labels::NodeLabels;
+use crate::kubelet::files::LocalKubelet;
+use crate::monitoring::http::{Observable, routes};
+use crate::mounts::required_tools::missing_tools;
 use crate::mounts::{KernelMounts, Mounts};
 use crate::plugin::{Machine, Plugin, PluginSettings};
-use crate::required_tools::missing_tools;
-use crate::volumes::NodeVolumes;
+use crate::service::volumes::NodeVolumes;
 #[cfg(feature = "fake")]
 use crate::{fabric::FakeFabric, fake_machine::FakeMachine, mounts::FakeMounts};
 

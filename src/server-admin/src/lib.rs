@@ -22,7 +22,7 @@ use storage_server::{Finding, Pool, Restored, ServerConfig, Verdict};
 use types::{ApplianceName, NodeId, VolumeId};
 
 use instance::Instance;
-use setup::locked;
+use setup::encryption::locked;
 
 /// How `setup` formats a pool (`mkfs.xfs -m`); the benchmark of the data path does the same. A reverse map, the default of newer
 /// tools, would be logged with each first write.

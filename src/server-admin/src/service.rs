@@ -16,8 +16,8 @@ use storage_server::{Door, Owner, Pool, ReadSettings, ServerConfig};
 use tokio::io::{AsyncReadExt, join, stdin, stdout};
 
 use super::instance::Instance;
-use super::setup::locked;
 use super::{SAMPLE, last_valid, parse, read};
+use crate::setup::encryption::locked;
 
 /// How long a login waits for a service that is restarting.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -16,7 +16,7 @@ use types::{Nqn, VolumeId};
 use super::{Connect, Connections, Device, DeviceId, ExportConnection, Fabric, FabricError, Observed};
 use crate::fake_machine::FakeMachine;
 use crate::in_use::IncompleteCheck;
-use crate::volume_io::{IoByVolume, VolumeIo};
+use crate::monitoring::volume_io::{IoByVolume, VolumeIo};
 
 /// Initial size of a fake device, in bytes.
 const FAKE_DEVICE_BYTES: u64 = 1 << 30;

@@ -22,9 +22,9 @@ use super::{
     Connect, Connection, Connections, Device, DeviceId, Fabric, FabricError, Observed, claim_by_number,
     holders_by_number,
 };
+use crate::fabric::sysfs::{has_device, parse_number, read_if_there};
 use crate::in_use::{Claimed, Coverage, InUse, IncompleteCheck, LinuxBlockDevices, Roots};
-use crate::sysfs::{has_device, parse_number, read_if_there};
-use crate::volume_io::{self, IoByVolume};
+use crate::monitoring::volume_io::{self, IoByVolume};
 
 /// Timeout of `losetup`, in ms.
 const LOSETUP_LIMIT_MS: u64 = 20_000;

@@ -8,6 +8,8 @@
 mod fake;
 mod loop_device;
 mod nvme;
+pub(crate) mod storage_ports;
+pub(crate) mod sysfs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,7 +25,7 @@ pub(crate) use loop_device::LoopFabric;
 pub(crate) use nvme::{DEFAULT_NR_IO_QUEUES, NvmeFabric, NvmeSettings};
 
 use crate::in_use::{Claimed, InUse, IncompleteCheck};
-use crate::volume_io::IoByVolume;
+use crate::monitoring::volume_io::IoByVolume;
 use linux::tool::ToolError;
 
 /// Identifies a device while it exists.

@@ -3,7 +3,11 @@
 //! A request goes first to the replica that answered last, then to the others in turn, until one answers or
 //! the time is up. After a transient error, such as "no quorum", the next replica is tried.
 
+pub(crate) mod channel;
+pub(crate) mod credentials;
 mod description;
+pub(crate) mod identity;
+pub(crate) mod labels;
 mod registration;
 
 use std::collections::BTreeMap;
@@ -26,8 +30,8 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::{Code, Request, Response, Status};
 use types::{ApplianceName, BootId, Generation, HostKey, IoLimits, NodeId, NodeMoment, VolumeId};
 
-use crate::credentials::Credentials;
-use crate::identity::NodeIdentity;
+use crate::gateway::credentials::Credentials;
+use crate::gateway::identity::NodeIdentity;
 pub(crate) use description::{Described, InLedger};
 
 /// Time limit for one replica's answer, in ms: longer than an election.

@@ -8,7 +8,7 @@ use tasks::sleep;
 use tokio::time::Instant;
 
 use super::{Gateway, GatewayError, with_limit};
-use crate::identity::NodeIdentity;
+use crate::gateway::identity::NodeIdentity;
 
 /// Time limit for one registration, in ms.
 const REGISTER_LIMIT_MS: u64 = 10_000;

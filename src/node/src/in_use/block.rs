@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::Roots;
 use super::kernel::BlockDevices;
-use crate::sysfs::{Number, at, has, names_in, parse_number, read_if_there, unreadable};
+use crate::fabric::sysfs::{Number, at, has, names_in, parse_number, read_if_there, unreadable};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct DeviceWithPartitions {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use linux::own_thread;
 
 use super::{CHECK_LIMIT_MS, Check, InUse, IncompleteCheck, block, shorten};
-use crate::sysfs::Number;
+use crate::fabric::sysfs::Number;
 
 impl InUse {
     /// Returns the holders of each device, for messages. Devices that are not in use are omitted.

@@ -9,7 +9,7 @@ use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags, major, minor}
 use rustix::io::Errno;
 use rustix::ioctl::{Getter, NoArg, Opcode, ioctl};
 
-use crate::sysfs::Number;
+use crate::fabric::sysfs::Number;
 
 /// `BLKFLSBUF` of `linux/fs.h`: writes out the cached data of a block device and drops the cache.
 const BLKFLSBUF: Opcode = 0x1261;

@@ -40,7 +40,7 @@ use tokio::time::{Instant, sleep};
 
 pub(crate) use kernel::{BlockDevices, LinuxBlockDevices};
 
-use crate::sysfs::{Number, at};
+use crate::fabric::sysfs::{Number, at};
 use linux::own_thread;
 use linux::under_way::UnderWay;
 

@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use rustix::io::Errno;
 
 use super::kernel::BlockDevices;
-use crate::sysfs::{Number, UNNAMED_MAJOR, at, names_in, parse_number};
+use crate::fabric::sysfs::{Number, UNNAMED_MAJOR, at, names_in, parse_number};
 
 /// The initial PID namespace, as the kernel has numbered it since Linux 3.8 (`PROC_PID_INIT_INO`).
 const INITIAL_PID_NAMESPACE: &str = "pid:[4026531836]";

@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use tempfile::TempDir;
 
 use super::{BlockDevices, Roots};
-use crate::sysfs::{Number, parse_number};
+use crate::fabric::sysfs::{Number, parse_number};
 
 /// PID of this process on simulated machines.
 pub(crate) const OWN_PID: u32 = 4242;

@@ -9,7 +9,7 @@ use types::FsType;
 
 use super::{Capacity, MountEntry, Usage};
 use crate::fabric::Device;
-use crate::sysfs::{at, unreadable};
+use crate::fabric::sysfs::{at, unreadable};
 
 /// Mount options that the kernel shows for a file system that has stopped.
 const STOPPED_OPTIONS: [&str; 2] = ["shutdown", "emergency_ro"];

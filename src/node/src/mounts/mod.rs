@@ -11,6 +11,8 @@ mod format;
 mod health;
 mod kernel;
 mod mountinfo;
+pub(crate) mod required_tools;
+pub(crate) mod trim;
 
 use std::fs::File;
 use std::io;

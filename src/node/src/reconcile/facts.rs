@@ -9,8 +9,8 @@ use types::VolumeId;
 use super::kubelet::{KubeletPaths, Role};
 use crate::fabric::{Connection, DeviceId};
 use crate::mounts::{MountEntry, MountError};
-use crate::outcome::NodeError;
-use crate::volumes::NodeVolumes;
+use crate::service::outcome::NodeError;
+use crate::service::volumes::NodeVolumes;
 
 /// The state of the node. If any part cannot be read, there is no `NodeFacts` but an error.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

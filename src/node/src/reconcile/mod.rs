@@ -36,10 +36,10 @@ use std::time::Duration;
 use tasks::timeout;
 use tokio::sync::watch;
 
-use crate::operations::Operations;
-use crate::outcome::NodeError;
-use crate::trim::Intervals;
-use crate::volumes::NodeVolumes;
+use crate::mounts::trim::Intervals;
+use crate::service::operations::Operations;
+use crate::service::outcome::NodeError;
+use crate::service::volumes::NodeVolumes;
 pub(crate) use facts::VolumeUses;
 use facts::{NodeFacts, Observer};
 pub use kubelet::KubeletPaths;

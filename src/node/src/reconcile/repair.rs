@@ -17,8 +17,8 @@ use super::facts::VolumeUses;
 use super::plan::Finding;
 use crate::fabric::{DeviceId, Observed};
 use crate::gateway::InLedger;
-use crate::outcome::NodeError;
-use crate::volumes::NodeVolumes;
+use crate::service::outcome::NodeError;
+use crate::service::volumes::NodeVolumes;
 
 /// Timeout for the controllers while a volume is locked, in ms: kubelet's requests wait for the lock.
 const ASK_LIMIT_MS: u64 = 5_000;

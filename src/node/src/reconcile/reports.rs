@@ -3,7 +3,7 @@
 use types::NodeId;
 
 use super::plan::Finding;
-use crate::metrics::Metrics;
+use crate::monitoring::metrics::Metrics;
 
 pub(super) struct Reports {
     node: NodeId,

@@ -9,9 +9,9 @@ use std::time::Duration;
 use types::{Generation, VolumeId};
 
 use crate::gateway::InLedger;
-use crate::outcome::NodeError;
 use crate::reconcile::DisconnectOutcome;
-use crate::volumes::NodeVolumes;
+use crate::service::outcome::NodeError;
+use crate::service::volumes::NodeVolumes;
 
 /// Time limit for the controllers' answer, in ms. It is short because kubelet's requests wait for the
 /// volume's lock.

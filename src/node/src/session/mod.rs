@@ -23,9 +23,9 @@ use tonic::{Code, Status, Streaming};
 use types::{ApplianceName, Generation, VolumeId};
 
 use crate::gateway::Client;
-use crate::operations::Operations;
-use crate::volume_io;
-use crate::volumes::NodeVolumes;
+use crate::monitoring::volume_io;
+use crate::service::operations::Operations;
+use crate::service::volumes::NodeVolumes;
 use disconnect::OrderOutcome;
 use observation::{ConnectionStates, Observation, Observer, ReportContent};
 use probe::Probes;

@@ -18,9 +18,9 @@ use proto::node::v1::VolumeReport;
 use types::VolumeId;
 
 use crate::fabric::{Connections, Device, DeviceId};
-use crate::operations::Operations;
 use crate::reconcile::VolumeUses;
-use crate::volumes::NodeVolumes;
+use crate::service::operations::Operations;
+use crate::service::volumes::NodeVolumes;
 
 #[derive(Clone)]
 pub(super) struct Observer {

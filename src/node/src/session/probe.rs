@@ -6,7 +6,7 @@ use proto::node::v1::{CleanUp, CleanUpResult, Cut, NodeReport, Probe};
 use tasks::spawn_blocking;
 use tokio::sync::{Mutex, mpsc};
 
-use crate::volumes::NodeVolumes;
+use crate::service::volumes::NodeVolumes;
 
 #[derive(Clone)]
 pub(super) struct Probes {

@@ -13,22 +13,13 @@
 //! - `values`: what the cluster needs to know
 
 mod activation;
-mod crypttab;
 mod disk;
-mod encryption;
-mod erasure;
-mod fstab;
-mod invitation;
-pub(super) mod locked;
+pub(super) mod encryption;
 mod login;
-mod luks;
-mod mount_users;
 mod network;
 mod pair;
-mod pair_disk;
 mod pool;
 mod protection;
-mod secret;
 mod settings;
 mod software;
 mod step;
@@ -51,8 +42,8 @@ use types::{ApplianceName, HostAddress};
 use super::SETTINGS;
 use super::instance::{self, Instance};
 pub(super) use activation::{activate, restart_service};
-use invitation::Invitation;
-use secret::Secret;
+use encryption::secret::Secret;
+use pair::invitation::Invitation;
 use step::Step;
 pub(super) use uninstall::UninstallArguments;
 use values::{Endpoint, Login, Servers, Values};
@@ -127,7 +118,7 @@ impl SetupArguments {
             say("dry run: nothing was changed");
             return Ok(print(&values.to_string())?);
         }
-        system::remove(&erasure::mark(instance))?;
+        system::remove(&uninstall::erasure::mark(instance))?;
         if !plan.opening.is_empty() {
             carry_out(&plan.opening, &config).await?;
             (plan, config, values) = self.examine(instance, &inputs).await.map_err(Failure::Usage)?;
@@ -141,7 +132,7 @@ impl SetupArguments {
         // With the table of a pair that the steps have made.
         let config = super::read(instance, settings).map_err(Failure::Usage)?;
         let mut findings = storage_server::check(&config, &instance.authorized_keys());
-        findings.extend(locked::finding(instance));
+        findings.extend(encryption::locked::finding(instance));
         findings.push(login::try_out(&instance.user()));
         // Also after a failed check: the values are right, and the shell has already emptied their file.
         print(&values.to_string())?;

@@ -9,9 +9,9 @@ use storage_server::{Pool, ServerConfig};
 use uuid::Uuid;
 
 use super::disk::{Disk, State};
-use super::fstab::{self, FSTAB};
 use super::step::Step;
 use super::system::tool;
+use crate::setup::disk::fstab::{self, FSTAB};
 
 const ONE_POOL: &str = "setup never replaces a pool";
 

@@ -6,13 +6,13 @@ use std::net::{IpAddr, SocketAddr};
 use anyhow::{Result, anyhow};
 use storage_server::{ServerConfig, pair};
 
-use super::invitation::Invitation;
 use super::pair::PairStep;
 use super::settings::new_settings;
 use super::step::Step;
 use super::system::{self, tool};
 use super::{Plan, network};
 use crate::instance::Instance;
+use crate::setup::pair::invitation::Invitation;
 
 pub(super) struct Protection {
     instance: Instance,

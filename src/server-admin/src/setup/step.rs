@@ -9,15 +9,15 @@ use uuid::Uuid;
 
 use super::activation;
 use super::disk::Disk;
-use super::fstab::FSTAB;
 use super::login;
-use super::luks::LuksStep;
 use super::pair::PairStep;
 use super::pool;
 use super::protection::Protection;
 use super::software::{self, Installer, PROGRAM};
 use super::system::{self, tool};
 use crate::instance::Instance;
+use crate::setup::disk::fstab::FSTAB;
+use crate::setup::encryption::luks::LuksStep;
 
 pub(super) enum Step {
     Install(Installer, Vec<&'static str>),

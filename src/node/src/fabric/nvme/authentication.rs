@@ -8,8 +8,8 @@ use types::{HostKey, VolumeId};
 
 use super::Machine;
 use super::tree::Tree;
+use crate::fabric::sysfs::read_if_there;
 use crate::fabric::{Connect, ExportConnection};
-use crate::sysfs::read_if_there;
 
 /// The attribute of an NVMe controller with its key; `none` without one.
 const KEY: &str = "dhchap_secret";

@@ -119,7 +119,11 @@ impl NvmeFabric {
         let mark = self.connecting.begin(volume.clone()).ok_or_else(|| failed(CONNECT_PENDING.to_owned()))?;
         // The kernel refuses one ID under two names.
         let host = self.machine.host_nqn.as_host_on(&connect.appliance);
-        let id = if connect.appliance.is_default() { self.host_id } else { crate::identity::host_id(&host) };
+        let id = if connect.appliance.is_default() {
+            self.host_id
+        } else {
+            crate::gateway::identity::host_id(&host)
+        };
         let options = options(connect, address, &host, id);
         let begun = Instant::now();
         // The mark stays set until the kernel returns, even after the timeout.

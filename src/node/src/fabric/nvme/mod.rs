@@ -58,9 +58,9 @@ use super::{
     Connect, Connection, Connections, Device, DeviceId, ExportConnection, Fabric, FabricError, Observed,
     claim_by_number, holders_by_number,
 };
+use crate::fabric::sysfs::has_device;
 use crate::in_use::{BlockDevices, Claimed, Coverage, InUse, IncompleteCheck, LinuxBlockDevices, Roots};
-use crate::sysfs::has_device;
-use crate::volume_io;
+use crate::monitoring::volume_io;
 use kernel::{Kernel, LinuxKernel};
 use read_only::ReadOnlyConnections;
 use tree::{BlockDevice, NvmeController, Tree};

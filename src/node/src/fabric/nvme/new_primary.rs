@@ -21,7 +21,7 @@ use super::queues::write;
 use super::timeout::has_barrier;
 use super::tree::{NvmeController, Tree, read_attribute};
 use super::{Machine, NvmeFabric};
-use crate::sysfs::is_gone;
+use crate::fabric::sysfs::is_gone;
 
 const DELAY: &str = "reconnect_delay";
 const LOSS_LIMIT: &str = "ctrl_loss_tmo";

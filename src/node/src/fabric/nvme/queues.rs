@@ -30,7 +30,7 @@ use types::VolumeId;
 use super::timeout::set_timeout;
 use super::tree::{NvmeController, Tree, is_device, is_path, read_attribute};
 use super::{Machine, NvmeFabric, POLL_MS};
-use crate::sysfs::{at, is_gone, names_in};
+use crate::fabric::sysfs::{at, is_gone, names_in};
 
 const MAX_TRANSFER_KB: u64 = 1024;
 const NO_CACHE: &str = "write through";

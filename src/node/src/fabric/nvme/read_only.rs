@@ -16,8 +16,8 @@ use rustix::ioctl::{Ioctl, IoctlOutput, Opcode, ioctl, opcode};
 
 use super::tree::{NvmeController, Tree};
 use super::{Machine, NvmeFabric};
+use crate::fabric::sysfs::read_if_there;
 use crate::fabric::{Connect, Device, FabricError};
-use crate::sysfs::read_if_there;
 
 const LIMIT: Duration = Duration::from_secs(10);
 

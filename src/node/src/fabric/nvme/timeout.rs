@@ -20,7 +20,7 @@ use rustix::io::Errno;
 use super::queues::write;
 use super::tree::{NvmeController, Tree, is_device, is_path, read_attribute};
 use super::{Machine, NvmeFabric};
-use crate::sysfs::{at, is_gone, names_in};
+use crate::fabric::sysfs::{at, is_gone, names_in};
 
 /// 23 days. The kernel has no value for "never", and mishandles those above 2^31.
 const NO_TIMEOUT_MS: u64 = 2_000_000_000;

@@ -23,8 +23,8 @@ use rustix::io::Errno;
 use types::{Generation, Nqn};
 
 use super::kernel::Kernel;
+use crate::fabric::sysfs::{Number, at, has, is_gone, names_in, parse_number, read_if_there, unreadable};
 use crate::in_use::BlockDevices;
-use crate::sysfs::{Number, at, has, is_gone, names_in, parse_number, read_if_there, unreadable};
 
 /// Unit of `size`, in bytes.
 const SECTOR_BYTES: u64 = 512;

@@ -7,8 +7,8 @@
 use std::sync::atomic::Ordering;
 
 use super::NvmeFabric;
+use crate::fabric::sysfs::read_if_there;
 use crate::fabric::{Device, DeviceId};
-use crate::sysfs::read_if_there;
 
 /// The most that one command can zero.
 const MAX_ZEROED_BLOCKS: u64 = 1 << 16;

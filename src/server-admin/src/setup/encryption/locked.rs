@@ -1,0 +1,80 @@
+//! A locked pool, and `rds-csi storage-server unlock`.
+//!
+//! Each pool has its own port, which only its exports open. So nodes find a locked pool's port closed, and keep retrying.
+
+use std::io::IsTerminal;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use commands::output::print;
+use storage_server::{Finding, Pool, ServerConfig, Verdict};
+
+use super::crypttab::{self, CRYPTTAB};
+use super::luks;
+use super::secret::Secret;
+use crate::instance::Instance;
+use crate::setup::system::tool;
+
+/// `None` if the pool is unlocked or not encrypted. It needs no privilege.
+pub(crate) fn why_locked(instance: &Instance) -> Option<String> {
+    let entry = crypttab::find(instance).filter(|entry| luks::open_as(entry.uuid).is_none())?;
+    let pool = instance.0.as_ref().map(|name| format!(" --pool {name}")).unwrap_or_default();
+    Some(if entry.disk().exists() {
+        format!("the pool is locked; run `rds-csi storage-server unlock{pool}` on the server")
+    } else {
+        format!("the pool is locked, and its encrypted disk {} is missing", entry.disk().display())
+    })
+}
+
+/// The same, but a stale line in crypttab does not stop a pool that has moved to another disk.
+pub(crate) fn why_unusable(instance: &Instance, config: &ServerConfig) -> Option<String> {
+    why_locked(instance).filter(|_| match &config.pair {
+        Some(pair) => !pair.disk.exists(),
+        None => !Pool::exists(config).unwrap_or(false),
+    })
+}
+
+/// `None` if the pool is not encrypted.
+pub(crate) fn finding(instance: &Instance) -> Option<Finding> {
+    let entry = crypttab::find(instance)?;
+    let file = entry.key_file.display();
+    let (verdict, detail) = match why_locked(instance) {
+        Some(why) => (Verdict::Failed, why),
+        None if entry.has_tpm => (Verdict::Ok, "LUKS, set to be unlocked by the TPM".to_owned()),
+        None if !entry.key_file.is_absolute() => {
+            (Verdict::Ok, "LUKS; each boot needs the passphrase".to_owned())
+        }
+        None if entry.key_file.exists() => (Verdict::Ok, format!("LUKS, with the key {file}")),
+        None => (
+            Verdict::Warning,
+            format!("{file} is missing, which the next boot needs; run setup with --encrypt"),
+        ),
+    };
+    Some(Finding { subject: "encryption", verdict, detail })
+}
+
+pub(crate) fn unlock(instance: &Instance, config: &ServerConfig, key: Option<&Path>) -> Result<()> {
+    let name = instance.mapping();
+    let entry = crypttab::find(instance)
+        .with_context(|| format!("this pool is not encrypted: {CRYPTTAB} has no line {name}"))?;
+    if luks::open_as(entry.uuid).is_some() {
+        return print("the pool is already unlocked\n");
+    }
+    ensure!(entry.disk().exists(), "the encrypted disk {} is missing", entry.disk().display());
+    ensure!(
+        key.is_some() || std::io::stdin().is_terminal(),
+        "--encryption-key: is needed without a terminal"
+    );
+    let secret = key.map(Secret::read).transpose()?;
+    // The stop ends the prompt at the console. The start finds the disk unlocked, or prompts again.
+    tool("systemctl", &["stop", &instance.cryptsetup_unit()]).succeeds();
+    let opened = luks::open(&entry.disk(), instance, secret.as_ref());
+    tool("systemctl", &["start", "--no-block", &instance.cryptsetup_unit()]).succeeds();
+    opened?;
+    if config.pair.is_none() && tool("systemctl", &["is-enabled", &instance.exports_unit()]).succeeds() {
+        tool("systemctl", &["start", &instance.exports_unit()])
+            .run()
+            .context("the pool is unlocked, but not served")?;
+    }
+    print("the pool is unlocked\n")
+}
