@@ -36,8 +36,11 @@ const TABLE: &[Row] = &[
     row("proto", &[]),
     // The tests of every package may use it.
     row("testkit", &[]),
-    row("state-machine", &[]),
+    row("types", &[]),
+    row("state-machine", &["types"]),
     row("storage", &["state-machine", "planted"]),
+    row("linux", &["types"]),
+    row("commands", &["text"]),
     row("tls", &["text"]),
     row("text", &[]),
     row("tasks", &[]),
@@ -46,19 +49,23 @@ const TABLE: &[Row] = &[
     row("kubectl-rds", &["proto", "text"]),
     row("bounded-http", &[]),
     row("replica", &["backoff", "state-machine", "storage", "proto", "text", "tls"]),
-    row("appliance", &["state-machine", "text", "proto"]),
+    row("appliance", &["types", "text", "proto"]),
     // The tests run the common suite for backends against the simulated appliance and the storage server.
     row_with_tests(
         "backend",
-        &["appliance", "state-machine", "tasks", "text", "proto"],
+        &["appliance", "types", "tasks", "text", "proto"],
         &["routeros-simulator", "storage-server"],
     ),
     // Only its tests use the client.
-    row_with_tests("storage-server", &["appliance", "proto", "state-machine", "tasks"], &["backend"]),
+    row_with_tests(
+        "storage-server",
+        &["appliance", "linux", "proto", "text", "types", "tasks"],
+        &["backend"],
+    ),
     // It replaces hardware: shared code would hide mistakes in the driver's assumptions.
     row("routeros-simulator", &[]),
-    row("csi", &["state-machine", "proto"]),
-    row("observer", &["backoff", "state-machine", "bounded-http", "text"]),
+    row("csi", &["types", "proto"]),
+    row("observer", &["backoff", "types", "bounded-http", "text"]),
     // Its tests restore backups against a real pool.
     row_with_tests(
         "controller",
@@ -68,6 +75,7 @@ const TABLE: &[Row] = &[
             "replica",
             "backend",
             "backoff",
+            "commands",
             "csi",
             "observer",
             "proto",
@@ -79,32 +87,32 @@ const TABLE: &[Row] = &[
         ],
         &["storage-server"],
     ),
-    row("node", &["backoff", "csi", "proto", "state-machine", "tasks", "text", "tls", "bounded-http"]),
-    // `ctl` is a client of the controllers, and needs the server name from `replica`. `certificates` stores
-    // Secrets through `observer`.
     row(
-        "commands",
-        &[
-            "controller",
-            "node",
-            "storage-server",
-            "proto",
-            "replica",
-            "backend",
-            "observer",
-            "state-machine",
-            "text",
-            "tls",
-        ],
+        "node",
+        &["backoff", "commands", "csi", "linux", "proto", "types", "tasks", "text", "tls", "bounded-http"],
     ),
+    // It stores Secrets through `observer`.
+    row("certificates", &["commands", "observer", "proto"]),
+    // A client of the controllers. Of the ledger, it needs only the cluster version.
+    row_with_tests(
+        "ctl",
+        &["appliance", "commands", "linux", "proto", "state-machine", "text"],
+        &["certificates"],
+    ),
+    // It checks an address as the controllers will, with `csi`.
+    row("server-admin", &["appliance", "commands", "csi", "linux", "storage-server", "text", "types"]),
     // Only the feature `development` needs `lab`. The tests write the reference of the settings.
-    row_with_tests("rds-csi", &["commands", "lab", "proto"], &["controller", "node", "storage-server"]),
+    row_with_tests(
+        "rds-csi",
+        &["certificates", "commands", "controller", "ctl", "lab", "node", "proto", "server-admin"],
+        &["storage-server"],
+    ),
     Row { package: "lab", dependencies: None, dev_dependencies: &[] },
     Row { package: "tests", dependencies: None, dev_dependencies: &[] },
     Row { package: "chaos", dependencies: None, dev_dependencies: &[] },
     // It checks recorded runs independently of the code that produced them.
     row("invariants", &[]),
-    row("pair-model", &["appliance", "state-machine"]),
+    row("pair-model", &["appliance", "types"]),
     row(
         "simulator",
         &[
@@ -233,6 +241,27 @@ fn a_package_has_the_name_of_its_folder() {
 #[test]
 fn packages_have_only_allowed_dependencies() {
     expect_none("dependencies that tests/tidy/edges.rs does not allow", &wrong_edges(&packages(&root())));
+}
+
+/// The packages of this workspace that the library of `name` needs, also through others.
+fn needed_by(packages: &[Package], name: &str) -> BTreeSet<String> {
+    let mut needed = BTreeSet::new();
+    let Some(package) = packages.iter().find(|package| package.name == name) else { return needed };
+    for dependency in package.dependencies.iter().filter(|it| it.path.is_some() && !it.is_for_tests()) {
+        needed.insert(dependency.name.clone());
+        needed.extend(needed_by(packages, &dependency.name));
+    }
+    needed
+}
+
+#[test]
+fn a_changed_rule_of_the_ledger_rebuilds_neither_node_nor_server() {
+    let packages = packages(&root());
+    assert!(needed_by(&packages, "rds-csi").contains("state-machine"), "indirect dependencies are not found");
+    for name in ["node", "storage-server", "server-admin"] {
+        let needed = needed_by(&packages, name);
+        assert!(needed.contains("types") && !needed.contains("state-machine"), "{name} needs {needed:?}");
+    }
 }
 
 #[test]
