@@ -1,4 +1,4 @@
-//! The sidecar for changed-block lists. `tests/kubernetes/changed_blocks.rs` runs it.
+//! The sidecar for changed-block lists. `tests/kubernetes/volumes/changed_blocks.rs` runs it.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 

@@ -69,7 +69,7 @@ fn a_pass_holds_until_the_code_or_the_tests_of_its_area_change() {
     for (change, due) in [
         ("echo a | tee -a CHANGELOG.md deploy/README.md docs/pair.md", ""),
         ("install -D LICENSE src/kubectl-rds/src/main.rs", "doc"),
-        ("install -D LICENSE tests/vm/cases/pair.rs", "doc pair"),
+        ("install -D LICENSE tests/vm/cases/pair/mod.rs", "doc pair"),
         ("install -D LICENSE tests/vm/cases/grow.rs", "pair"),
         ("rm -r tests/vm", "doc pair"),
         ("chmod -x src/kubectl-rds/src/main.rs", "doc"),

@@ -1,4 +1,4 @@
-// A backup tool's part in tests/kubernetes/changed_blocks.rs, with the sidecar's own client library.
+// A backup tool's part in tests/kubernetes/volumes/changed_blocks.rs, with the sidecar's own client library.
 //
 // changed-blocks NAMESPACE SNAPSHOT [BASE] prints the offset and the size of each range that has changed, or is allocated.
 package main

@@ -9,43 +9,15 @@
 //!
 //! All scenarios run one after the other in one cluster. The first failure ends the run. A flag selects another [`Setup`].
 
-mod api;
-mod attachments;
-mod authority;
 mod backups;
-mod changed_blocks;
-mod check;
 mod cluster;
-mod control_plane;
 mod dead_nodes;
-mod disruption;
 mod driver;
-mod examples;
-mod explain;
-mod go_driver;
 mod guests;
-mod hotplug;
-mod images;
-mod installation;
-mod kubevirt;
-mod last_release;
-mod life_cycle;
-mod linux;
-mod machine;
-mod migration;
-mod network;
-mod node_settings;
-mod objects;
-mod pages;
-mod pods;
+mod operation;
 mod pools;
-mod profiles;
-mod program;
-mod progress;
-mod sidecars;
 mod suite;
-mod uninstallation;
-mod upgrade;
+mod volumes;
 mod whole;
 
 use std::path::{Path, PathBuf};
@@ -57,7 +29,7 @@ use clap::ValueEnum;
 use tokio::time::timeout;
 
 use cluster::Cluster;
-use kubevirt::KubeVirt;
+use cluster::kubevirt::KubeVirt;
 
 /// Time limit of the run.
 const RUN_LIMIT_S: u64 = 14_400;
@@ -96,21 +68,21 @@ enum Scenario {
 impl Scenario {
     async fn run(self, cluster: &mut Cluster, kubevirt: &KubeVirt) -> Result<()> {
         match self {
-            Self::Check => check::run(cluster).await,
-            Self::Examples => examples::run(cluster).await,
-            Self::Explain => explain::run(cluster).await,
-            Self::Profiles => profiles::run(cluster).await,
-            Self::Pods => pods::run(cluster).await,
-            Self::LifeCycle => life_cycle::run(cluster).await,
-            Self::Migration => migration::run(cluster).await,
-            Self::Sidecars => sidecars::run(cluster).await,
-            Self::Disruption => disruption::run(cluster).await,
-            Self::Hotplug => hotplug::run(cluster, &kubevirt.api).await,
-            Self::Uninstallation => uninstallation::run(cluster).await,
-            Self::GoDriver => go_driver::run(cluster).await,
-            Self::Upgrade => upgrade::run(cluster).await,
-            Self::Linux => linux::run(cluster).await,
-            Self::LastRelease => last_release::run(cluster).await,
+            Self::Check => operation::check::run(cluster).await,
+            Self::Examples => operation::examples::run(cluster).await,
+            Self::Explain => operation::explain::run(cluster).await,
+            Self::Profiles => operation::profiles::run(cluster).await,
+            Self::Pods => volumes::pods::run(cluster).await,
+            Self::LifeCycle => volumes::life_cycle::run(cluster).await,
+            Self::Migration => volumes::migration::run(cluster).await,
+            Self::Sidecars => volumes::sidecars::run(cluster).await,
+            Self::Disruption => volumes::disruption::run(cluster).await,
+            Self::Hotplug => volumes::hotplug::run(cluster, &kubevirt.api).await,
+            Self::Uninstallation => operation::uninstallation::run(cluster).await,
+            Self::GoDriver => operation::go_driver::run(cluster).await,
+            Self::Upgrade => operation::upgrade::run(cluster).await,
+            Self::Linux => volumes::linux::run(cluster).await,
+            Self::LastRelease => operation::last_release::run(cluster).await,
         }
     }
 }
@@ -307,7 +279,7 @@ async fn finish(cluster: &Cluster, arguments: &Arguments, result: Result<()>) ->
 async fn run_all(cluster: &mut Cluster, scenarios: &[Scenario]) -> Result<()> {
     cluster.simulate_appliance()?;
     let mut kubevirt = KubeVirt::start(cluster).await.context("cannot start KubeVirt")?;
-    installation::run(cluster).await.context("the installation")?;
+    operation::installation::run(cluster).await.context("the installation")?;
     for scenario in scenarios {
         cluster.print(&format!("--- {}", scenario.name()));
         scenario.run(cluster, &kubevirt).await.with_context(|| scenario.name())?;

@@ -9,9 +9,11 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
+use crate::cluster::images;
+use crate::cluster::program::{built, run as run_command, tree};
 use crate::cluster::{Cluster, ZONE};
-use crate::program::{built, run as run_command, tree};
-use crate::{driver, images, linux};
+use crate::driver;
+use crate::volumes::linux;
 
 const PAGE: &str = "lab/storage-suite.md";
 const SUITE: &str = "External Storage";

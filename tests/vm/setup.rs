@@ -1,5 +1,5 @@
 //! `rds-csi storage-server setup` on Debian with systemd, over SSH: `tests/long setup setup-pair` runs it. It needs root, for a network
-//! namespace in which the machine has the manual's address. `tests/cluster/setup.rs` has the refusals that need no machine.
+//! namespace in which the machine has the manual's address. `tests/cluster/installation/setup.rs` has the refusals that need no machine.
 //! With the argument `pair`, it sets up two such machines as a mirrored pair instead, and with `upgrade` it upgrades two from the
 //! last release. `upgrade-0.3.0` starts from that release instead.
 //! `encryption`, `encryption-tpm` and `encryption-pair` select the parts about encrypted pools.

@@ -16,7 +16,7 @@ use super::appliance::ApplianceKind;
 use super::recorder::{self, Violation};
 use super::run::{Seed, SeedResult, run_seed};
 use super::runtime::wall_now_ms;
-use super::statistics::Statistics;
+use crate::recorder::statistics::Statistics;
 
 const DEFAULT_SEEDS: u64 = 100;
 /// Interval of the progress line.

@@ -7,52 +7,25 @@
 #![recursion_limit = "256"]
 
 mod appliance;
-mod background;
-mod backups;
-mod client;
-mod clones;
+mod clients;
 mod command;
-mod contents;
-mod copies;
-mod dead_nodes;
-mod directories;
-mod disk;
-mod faults;
-mod features;
-mod grpc;
-mod hosts;
 pub mod kubernetes;
-mod lost_ledger;
-mod machine;
 mod nemesis;
 mod network;
 mod node;
-mod objects;
-mod operator;
-mod platform;
 mod recorder;
 mod replica;
 mod rng;
 mod run;
 pub mod runtime;
 pub mod scripted;
-mod second_cluster;
-mod server_faults;
-mod sidecars;
-mod situations;
-mod statistics;
-mod story;
-mod types;
-mod undeletions;
-mod vm_restarts;
-mod watches;
 mod world;
 
 pub use appliance::{ApplianceKind, ApplianceModel, SimRouterOs};
+pub use clients::sidecars::is_final;
 pub use command::{SimArguments, check};
 pub use recorder::Violation;
 pub use run::{Flaw, Seed, SeedResult, run_seed, run_seed_with};
-pub use sidecars::is_final;
 
 /// How long one side of an overdue migration has to be stale before it is reaped. It is short, because
 /// leaders are killed every few seconds. Runs with real processes use the same value.

@@ -11,15 +11,15 @@ use replica::ReplicaRole;
 use state_machine::{AttachmentPhase, State, Step, StepKind, plan};
 
 use super::appliance::{Appliance, ApplianceKind};
-use super::client::{Client, read_of};
-use super::features::{Feature, Features};
-use super::hosts::host_name;
-use super::lost_ledger::LostLedger;
 use super::nemesis::{Nemesis, heal_all};
 use super::recorder::Violation;
 use super::runtime::{SimInstant, Simulation, now_micros, random, sleep_ms, spawn};
-use super::story;
 use super::world::{RunPhase, World, in_process, spawn_world};
+use crate::clients::vms::{Client, read_of};
+use crate::recorder::features::{Feature, Features};
+use crate::recorder::lost_ledger::LostLedger;
+use crate::recorder::story;
+use crate::replica::hosts::host_name;
 use invariants::history::{FinalRead, History};
 
 /// Number of nodes.

@@ -12,11 +12,11 @@ use replica::ReplicaRole;
 use state_machine::Generation;
 
 use crate::appliance::ApplianceKind;
-use crate::client::{Client, Volume};
-use crate::features::Features;
-use crate::lost_ledger::LostLedger;
+use crate::clients::operator::deadline;
+use crate::clients::vms::{Client, Volume};
 use crate::network::{CallFailure, Endpoint, STUCK_MS};
-use crate::operator::deadline;
+use crate::recorder::features::Features;
+use crate::recorder::lost_ledger::LostLedger;
 use crate::replica::Replica;
 use crate::runtime::{SimInstant, Simulation, kill, sleep, sleep_ms, timeout, with_clock_of};
 use crate::world::{REPLICAS, World, in_process, spawn_world};
@@ -33,7 +33,7 @@ const SERVER: usize = 0;
 fn play<F: Future<Output = ()> + Send + 'static>(kind: ApplianceKind, story: impl FnOnce(Arc<World>) -> F) {
     let simulation = Simulation::new(1);
     let world = World::new(1, kind, Features::default());
-    crate::story::follow(&world);
+    crate::recorder::story::follow(&world);
     let ended = simulation.run(timeout(STORY_LIMIT, story(world.clone())));
     world.drop_programs();
     drop(simulation);

@@ -9,19 +9,19 @@ use storage::Vote;
 use tokio::sync::oneshot;
 
 use super::appliance::{Appliance, ApplianceKind};
-use super::contents::Contents;
-use super::dead_nodes::SignsOfLife;
-use super::faults::{CrashPoint, Kind};
-use super::features::{Feature, Features};
-use super::hosts::{Host, host_name};
 use super::kubernetes::{Kubernetes, VmNumber};
 use super::network::Network;
 use super::node::Node;
-use super::objects::Objects;
-use super::operator::Deployment;
 use super::recorder::Recorder;
 use super::runtime::{ProcessId, WORLD, now_micros, random, spawn_in};
-use super::situations::Situation;
+use crate::clients::contents::Contents;
+use crate::clients::operator::Deployment;
+use crate::kubernetes::dead_nodes::SignsOfLife;
+use crate::kubernetes::objects::Objects;
+use crate::nemesis::faults::{CrashPoint, Kind};
+use crate::recorder::features::{Feature, Features};
+use crate::recorder::situations::Situation;
+use crate::replica::hosts::{Host, host_name};
 use invariants::history::{
     Answer, ApplianceChange, Connection, ConnectionChange, Export, ExportEvent, FaultRecord, Installed,
     Mutation, Operation, VoteGranted,

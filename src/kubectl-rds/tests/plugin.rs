@@ -1,4 +1,4 @@
-//! The program against a scripted kubectl, the file `kubectl` here. `tests/kubernetes/check.rs` has a real cluster.
+//! The program against a scripted kubectl, the file `kubectl` here. `tests/kubernetes/operation/check.rs` has a real cluster.
 #![cfg(test)]
 
 use std::os::unix::fs::{PermissionsExt, symlink};

@@ -16,9 +16,9 @@ use serde_json::Value;
 
 use crate::Named;
 use crate::cluster::Cluster;
-use crate::kubevirt::KubeVirt;
-use crate::linux;
-use crate::pages::Section;
+use crate::cluster::kubevirt::KubeVirt;
+use crate::driver::pages::Section;
+use crate::volumes::linux;
 use workload::Contents;
 
 pub(crate) const BACKUPS: &str = "docs/backups.md";

@@ -7,8 +7,8 @@ use anyhow::Result;
 use serde_json::json;
 
 use crate::cluster::Cluster;
-use crate::network::GATEWAY;
-use crate::program::{Program, built, run};
+use crate::cluster::network::GATEWAY;
+use crate::cluster::program::{Program, built, run};
 
 const NAME: &str = "seaweedfs";
 const KEY_ID: &str = "velero";

@@ -7,9 +7,9 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use super::{BACKUPS, store};
+use crate::cluster::images;
+use crate::cluster::program::built;
 use crate::cluster::{Cluster, elapsed_since};
-use crate::images;
-use crate::program::built;
 
 const PLUGIN: &str = "velero-plugin-for-aws";
 /// Of the snapshot controller, as `docs/backups.md` has them for groups.
@@ -19,7 +19,7 @@ const FLAGS: [&str; 3] =
 /// Gives the nodes the images that `docs/backups.md` installs, made of the programs that `tests/kubernetes/prepare` has built.
 pub(crate) fn import_images(cluster: &Cluster) -> Result<()> {
     let version = cluster.shell("velero version --client-only | sed -n 's/.*Version: //p'")?;
-    let page = fs::read_to_string(crate::program::tree().join(BACKUPS))?;
+    let page = fs::read_to_string(crate::cluster::program::tree().join(BACKUPS))?;
     let plugin =
         page.split_whitespace().find(|word| word.contains(PLUGIN)).context("no plugin is installed")?;
     let mut archives = Vec::new();

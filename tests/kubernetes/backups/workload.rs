@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
+use crate::cluster::kubevirt;
 use crate::cluster::{Cluster, NAMESPACE, NODES};
-use crate::{kubevirt, objects};
+use crate::driver::objects;
 
 const POD: &str = "writer";
 /// The VM, and its claim.

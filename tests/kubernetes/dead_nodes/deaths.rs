@@ -10,8 +10,8 @@ use tokio::time::sleep;
 
 use super::workloads::{SET, VM, places, pods_on, running_on};
 use crate::cluster::{Cluster, NAMESPACE, NODES};
+use crate::cluster::{kubevirt, network};
 use crate::driver::{CONTROLLER, RELEASE};
-use crate::{kubevirt, network};
 
 /// Between two requests of a measurement, which shares the processors with what it measures.
 pub(super) const POLL: Duration = Duration::from_millis(150);

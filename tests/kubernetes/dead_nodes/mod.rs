@@ -14,9 +14,9 @@ use clap::ValueEnum;
 use serde_json::json;
 
 use crate::Named;
+use crate::cluster::kubevirt::KubeVirt;
 use crate::cluster::{Cluster, NAMESPACE, NODES};
-use crate::kubevirt::KubeVirt;
-use crate::linux;
+use crate::volumes::linux;
 use deaths::{Death, peer};
 
 const SWITCH: &str = "rds.csi.srvlab.io/recovery";

@@ -3,8 +3,9 @@
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
+use crate::cluster::kubevirt;
 use crate::cluster::{Cluster, NAMESPACE, NODES, path};
-use crate::{kubevirt, objects};
+use crate::driver::objects;
 
 /// The names of both, and of their claims.
 pub(super) const VM: &str = "vm";

@@ -15,9 +15,9 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::attachments::ATTACHMENTS;
+use crate::cluster::program::built;
 use crate::cluster::{COMMAND_S, Cluster};
-use crate::program::built;
+use crate::driver::attachments::ATTACHMENTS;
 
 /// In the life of a VolumeAttachment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

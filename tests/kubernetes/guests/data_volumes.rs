@@ -7,9 +7,9 @@ use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
 use super::installation::disk_source;
+use crate::cluster::program::{built, run as run_command};
 use crate::cluster::{Cluster, NAMESPACE, VIRTUAL_NODES, WAIT, elapsed_since, path};
-use crate::objects;
-use crate::program::{built, run as run_command};
+use crate::driver::objects;
 
 pub(crate) const GOLDEN: &str = "golden";
 /// Prints the checksum of the part of a disk that has the guest's files.

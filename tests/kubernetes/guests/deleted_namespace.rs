@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::vm::{ROOT, Vm};
 use crate::cluster::{Cluster, NAMESPACE, WAIT, path};
-use crate::objects;
+use crate::driver::objects;
 
 const SET: &str = "set";
 const PODS: [&str; 2] = ["set-0", "set-1"];

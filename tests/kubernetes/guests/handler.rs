@@ -5,8 +5,8 @@
 
 use anyhow::{Context, Result};
 
+use crate::cluster::kubevirt::vmi_of;
 use crate::cluster::{Cluster, WAIT};
-use crate::kubevirt::vmi_of;
 
 /// Has a file for each VMI to which the handler is connected. A restart alone does not remove a stale one.
 const RECORDS: &str = "/var/run/kubevirt-private/ghost-records";

@@ -10,8 +10,9 @@ use serde_json::{Value, json};
 use super::data_volumes::{blank_block, blank_file, create};
 use super::site::other_than;
 use super::vm::{Changes, ROOT, Vm};
+use crate::cluster::kubevirt;
 use crate::cluster::{Cluster, WAIT, elapsed_since};
-use crate::{kubevirt, objects};
+use crate::driver::objects;
 
 const LIMITED_CLASS: &str = "rds-limited";
 /// At the limit of 1 MiB a second.

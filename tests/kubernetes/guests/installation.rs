@@ -6,10 +6,10 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
+use crate::cluster::images::{add_programs, archive_all};
+use crate::cluster::network::GATEWAY;
+use crate::cluster::program::{Program, built, run as run_command};
 use crate::cluster::{Cluster, NODES, WAIT};
-use crate::images::{add_programs, archive_all};
-use crate::network::GATEWAY;
-use crate::program::{Program, built, run as run_command};
 
 /// The programs that run on the first node.
 const CONTROL_PLANE: [&str; 7] = [

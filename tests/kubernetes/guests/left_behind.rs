@@ -14,8 +14,8 @@ use super::migration::{Outcomes, outcomes};
 use super::site::{Site, other_than};
 use super::vm::{Changes, ROOT, Vm};
 use crate::cluster::{Cluster, SPARE_NODE, elapsed_since};
-use crate::migration::{holders, refuse_pod};
-use crate::objects;
+use crate::driver::objects;
+use crate::volumes::migration::{holders, refuse_pod};
 use crate::whole::node::wait_until_ready;
 
 const VM: &str = "stuck";

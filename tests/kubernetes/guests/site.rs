@@ -7,8 +7,8 @@ use anyhow::{Context, Result};
 use tests::vm::{DebianMachine, Role};
 
 use super::installation;
+use crate::cluster::machine::Machine;
 use crate::cluster::{Cluster, SPARE_NODE, VIRTUAL_NODES};
-use crate::machine::Machine;
 use crate::whole::{System, node};
 
 /// The pool can promise several disks of the example's VM.

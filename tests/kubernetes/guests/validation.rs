@@ -7,8 +7,9 @@ use serde_json::json;
 
 use super::Site;
 use crate::cluster::Cluster;
-use crate::program::{built, tree};
-use crate::{images, objects};
+use crate::cluster::images;
+use crate::cluster::program::{built, tree};
+use crate::driver::objects;
 
 const PARTS: [&str; 6] = ["life-cycle", "snapshots", "migration", "hotplug", "removal", "leader"];
 const REPOSITORY: &str = "localhost/guest";

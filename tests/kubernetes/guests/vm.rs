@@ -11,9 +11,9 @@ use tests::vm::protocol::AGENT_PORT;
 
 use super::handler;
 use super::installation::disk_source;
+use crate::cluster::kubevirt::{collection, launcher, vmi_of};
+use crate::cluster::program::tree;
 use crate::cluster::{COMMAND_S, Cluster, NAMESPACE, WAIT, elapsed_since, path};
-use crate::kubevirt::{collection, launcher, vmi_of};
-use crate::program::tree;
 
 /// The name in the example.
 pub(crate) const VM: &str = "cloud";

@@ -12,7 +12,7 @@ use clap::ValueEnum;
 
 use crate::Named;
 use crate::cluster::{Cluster, WAIT};
-use crate::linux;
+use crate::volumes::linux;
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Scenario {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::servers::{self, NODE_IN_ZONE_B, Values, expect_in};
 use crate::backups::{BACKUPS, FIRST, store, velero};
 use crate::cluster::{Cluster, WAIT};
-use crate::objects;
+use crate::driver::objects;
 
 const POD: &str = "user";
 const NIGHTS: [&str; 3] = [FIRST, "second", "third"];

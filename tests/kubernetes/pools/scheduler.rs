@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::servers::{NODE_IN_ZONE_B, expect_in};
 use crate::cluster::{Cluster, WAIT, ZONE};
-use crate::objects;
+use crate::driver::objects;
 
 const CLASS: &str = "rds-zones";
 

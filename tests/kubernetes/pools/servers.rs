@@ -8,10 +8,10 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tests::tools;
 
+use crate::cluster::network::GATEWAY;
 use crate::cluster::{Cluster, NODES, ZONE};
 use crate::driver::{self, RELEASE};
-use crate::linux::{self, Server};
-use crate::network::GATEWAY;
+use crate::volumes::linux::{self, Server};
 
 /// The other nodes are in zone a.
 pub(super) const NODE_IN_ZONE_B: &str = NODES[2];

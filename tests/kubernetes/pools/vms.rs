@@ -7,10 +7,10 @@ use serde_json::json;
 
 use super::servers::{NODE_IN_ZONE_B, Values, expect_in};
 use crate::cluster::{Cluster, NAMESPACE, NODES, WAIT, elapsed_since};
+use crate::driver::objects;
 use crate::guests::data_volumes::{self, GOLDEN, data_volume};
 use crate::guests::installation::{self, disk_source};
 use crate::guests::vm::{Changes, ROOT, VM, Vm};
-use crate::objects;
 
 const SIZE: &str = "1Gi";
 

@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use super::load::{self, Place, Writer};
 use super::{System, node};
 use crate::cluster::{Cluster, VIRTUAL_NODES, elapsed_since};
-use crate::objects;
+use crate::driver::objects;
 
 const PLACES: [Place; 1] = [("data", "/data")];
 pub(crate) const TAINT: &str = "node.kubernetes.io/out-of-service";

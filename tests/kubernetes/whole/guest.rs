@@ -8,8 +8,9 @@ use serde_json::{Value, json};
 use tests::vm::firmware;
 
 use super::load;
+use crate::cluster::kubevirt;
 use crate::cluster::{Cluster, PAUSE, path};
-use crate::{kubevirt, objects};
+use crate::driver::objects;
 
 const VM: &str = "vm";
 pub(super) const DISK: &str = "vm-disk";

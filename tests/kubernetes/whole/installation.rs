@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 use tests::tools;
 
 use super::{System, ZONE, leftovers};
-use crate::check::ANY_DISK;
+use crate::cluster::program::run as run_command;
 use crate::cluster::{self, Cluster, WAIT};
-use crate::program::run as run_command;
+use crate::operation::check::ANY_DISK;
 
 const SETTINGS: &str = "/etc/rds-csi/storage-server.toml";
 const PODS_TABLE: &str = "table inet rds_csi_pods";

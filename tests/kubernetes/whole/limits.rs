@@ -5,7 +5,8 @@ use serde_json::json;
 
 use super::load::{Place, Writer};
 use crate::cluster::{Cluster, VIRTUAL_NODES, WAIT};
-use crate::{driver, objects};
+use crate::driver;
+use crate::driver::objects;
 
 const PLACES: [Place; 2] = [("limited-ext4", "/ext4"), ("limited-block", "/dev/disk")];
 /// A VolumeAttributesClass and its `writeIops`.

@@ -3,8 +3,9 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
+use crate::cluster::images;
 use crate::cluster::{Cluster, NAMESPACE, PAUSE, WAIT};
-use crate::{images, objects};
+use crate::driver::objects;
 
 /// A claim, and where a pod has it. Below `/dev`, that is a block volume.
 pub(super) type Place = (&'static str, &'static str);

@@ -23,9 +23,9 @@ use clap::ValueEnum;
 use tests::vm::{Artifacts, DebianMachine, Role};
 
 use crate::Named;
+use crate::cluster::kubevirt::KubeVirt;
 use crate::cluster::{Cluster, VIRTUAL_NODES, WAIT};
-use crate::kubevirt::KubeVirt;
-use crate::{images, network};
+use crate::cluster::{images, network};
 
 /// The zone of the nodes that have NVMe/TCP.
 pub(crate) const ZONE: &str = "nvme";

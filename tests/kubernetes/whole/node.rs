@@ -10,10 +10,10 @@ use serde_json::json;
 use tests::vm::{Artifacts, DebianMachine, Role};
 
 use super::ZONE;
+use crate::cluster::control_plane::node_user;
+use crate::cluster::program::built;
 use crate::cluster::{self, Cluster, NODES, SPARE_NODE, VIRTUAL_NODES};
-use crate::control_plane::node_user;
-use crate::program::built;
-use crate::{images, network, node_settings};
+use crate::cluster::{images, network, node_settings};
 
 const NETWORKS: &str = "/etc/cni/net.d";
 /// runc runs from a new copy of itself each time, which QEMU has to translate again.

@@ -15,7 +15,8 @@ use super::System;
 use super::guest::{DISK, Qemu};
 use super::load::{self, Place, Writer};
 use crate::cluster::{Cluster, NAMESPACE, NODES, VIRTUAL_NODES, WAIT};
-use crate::{kubevirt, network, objects};
+use crate::cluster::{kubevirt, network};
+use crate::driver::objects;
 
 const PAGE: &str = "docs/pair.md";
 const VM: &str = "mirrored";

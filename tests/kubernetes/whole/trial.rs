@@ -11,9 +11,9 @@ use tests::tools;
 use tests::vm::{DebianMachine, Role};
 
 use super::{installation, leftovers, node};
+use crate::cluster::network;
+use crate::cluster::program::{built, tree};
 use crate::cluster::{Cluster, NODES, VIRTUAL_NODES, WAIT};
-use crate::network;
-use crate::program::{built, tree};
 
 const NODE: &str = VIRTUAL_NODES[0];
 const SIDECARS: [&str; 3] = ["csi-provisioner", "csi-attacher", "csi-resizer"];

@@ -8,8 +8,8 @@ use tokio::process::Command;
 
 use super::System;
 use crate::cluster::Cluster;
-use crate::images;
-use crate::program::tree;
+use crate::cluster::images;
+use crate::cluster::program::tree;
 
 const PARTS: [&str; 2] = ["server", "power-cut"];
 

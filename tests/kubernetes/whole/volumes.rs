@@ -9,7 +9,8 @@ use serde_json::json;
 use super::System;
 use super::load::{self, Place, Writer};
 use crate::cluster::{Cluster, NAMESPACE, VIRTUAL_NODES, WAIT, elapsed_since};
-use crate::{driver, objects};
+use crate::driver;
+use crate::driver::objects;
 
 const PLACES: [Place; 3] = [("ext4", "/ext4"), ("xfs", "/xfs"), ("block", "/dev/disk")];
 const RESTORED: [Place; 3] = [("ext4-copy", "/ext4"), ("xfs-copy", "/xfs"), ("block-copy", "/dev/disk")];

@@ -18,14 +18,6 @@ mod memory_pressure;
 mod migration;
 mod outage;
 mod pair;
-mod pair_caches;
-mod pair_disks;
-mod pair_maintenance;
-mod pair_mistakes;
-mod pair_pauses;
-mod pair_recovery;
-mod pair_stalls;
-mod pair_verification;
 mod power_cuts;
 mod read_only;
 mod refusals;
@@ -112,13 +104,13 @@ const LINUX: &[Case] = &[
     case!("linux_pair_loses_a_server_long", pair::loses_a_server),
     case!("linux_pair_loses_power_leaders_and_disks_long", pair::loses_power_leaders_and_disks),
     case!("linux_pair_with_old_kernel_long", pair::with_old_kernel),
-    case!("linux_pair_loses_its_ledger_long", pair_recovery::loses_its_ledger),
-    case!("linux_pair_mistakes_long", pair_mistakes::are_harmless),
-    case!("linux_pair_released_with_caches_long", pair_caches::released),
-    case!("linux_pair_stalls_long", pair_stalls::end_in_a_takeover),
-    case!("linux_pair_small_faults_long", pair_disks::small_faults_stay_small),
-    case!("linux_pair_maintenance_long", pair_maintenance::keeps_the_copies_equal),
-    case!("linux_pair_verification_long", pair_verification::harms_nothing),
+    case!("linux_pair_loses_its_ledger_long", pair::recovery::loses_its_ledger),
+    case!("linux_pair_mistakes_long", pair::mistakes::are_harmless),
+    case!("linux_pair_released_with_caches_long", pair::caches::released),
+    case!("linux_pair_stalls_long", pair::stalls::end_in_a_takeover),
+    case!("linux_pair_small_faults_long", pair::disks::small_faults_stay_small),
+    case!("linux_pair_maintenance_long", pair::maintenance::keeps_the_copies_equal),
+    case!("linux_pair_verification_long", pair::verification::harms_nothing),
     case!("linux_deposed_leader_long", cuts::deposed_leader),
     case!("linux_unflushed_write_survives", server::unflushed_write),
     case!("linux_guest_migrates_there_and_back", migration::there_and_back),
@@ -137,5 +129,5 @@ const LINUX: &[Case] = &[
     // The server keeps this kernel.
     case!("linux_server_restarts_with_old_kernel_long", server::restarts, Kernel::Old),
     // Last, because its pair and volumes stay in the ledger.
-    case!("linux_pair_pauses_long", pair_pauses::measure),
+    case!("linux_pair_pauses_long", pair::pauses::measure),
 ];

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use backend::{Disk, LinuxServer};
 
 use super::{ApplianceKind, Server, SimDisk, SimRouterOs, TOTAL_BYTES};
-use crate::features::Features;
 use crate::network::Endpoint;
+use crate::recorder::features::Features;
 use crate::runtime::sleep_ms;
 use crate::world::{World, spawn_world};
 

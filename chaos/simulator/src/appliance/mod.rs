@@ -19,11 +19,11 @@ pub use self::alone::ApplianceModel;
 pub(crate) use self::linux::BLOCK_BYTES;
 use self::linux::{PairLink, Server};
 pub use self::routeros::SimRouterOs;
-use super::faults::CrashPoint;
-use super::features::{Feature, Features};
 use super::network::Endpoint;
 use super::runtime::{WORLD, exit_process, random, sleep, sleep_ms, spawn_in, timeout};
 use super::world::{World, lock};
+use crate::nemesis::faults::CrashPoint;
+use crate::recorder::features::{Feature, Features};
 
 /// Duration of a request, in ms.
 const REQUEST_MS: (u64, u64) = (5, 60);
@@ -67,7 +67,7 @@ impl ApplianceKind {
         let one = |(on, (name, is_linux)): (usize, (&str, bool))| {
             let is_small =
                 (features.has(Feature::Backups) || features.has(Feature::Trash)) && Some(on) == first_server;
-            let size_bytes = if is_small { crate::backups::POOL_BYTES } else { TOTAL_BYTES };
+            let size_bytes = if is_small { crate::clients::backups::POOL_BYTES } else { TOTAL_BYTES };
             let overcommit_percent =
                 if random(|rng| rng.per_mille(OVERCOMMITTED_PER_MILLE)) { 50 } else { 0 };
             Appliance {

@@ -17,7 +17,7 @@ use state_machine::{AppliancePath, CopySource, FsType, SnapshotContent, VolumeId
 
 use super::copies::CopyScript;
 use super::{Contents, SimDisk, TOTAL_BYTES, unavailable};
-use crate::faults::CrashPoint;
+use crate::nemesis::faults::CrashPoint;
 use crate::network::Endpoint;
 use crate::runtime::{random, sleep_ms};
 use crate::world::World;

@@ -19,8 +19,8 @@ use node::machine::{
 use state_machine::{ApplianceName, FsType, Nqn, VolumeId};
 
 use super::{DeviceUse, Node};
+use crate::recorder::situations::Situation;
 use crate::runtime::{SimInstant, random, sleep_ms};
-use crate::situations::Situation;
 use crate::world::World;
 
 /// Duration of a connect, and of each other change, in ms.

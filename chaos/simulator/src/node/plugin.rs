@@ -18,13 +18,13 @@ use tonic::codegen::{Service, http};
 
 use super::NodeError;
 use super::kernel::Kernel;
-use crate::grpc::{Answer, Call, buffer, decode};
-use crate::hosts::{host_name, start_process};
+use crate::clients::sidecars::{capability, connect};
+use crate::network::grpc::{Answer, Call, buffer, decode};
 use crate::network::{CallFailure, Endpoint};
+use crate::recorder::situations::Situation;
 use crate::replica::Replica;
+use crate::replica::hosts::{host_name, start_process};
 use crate::runtime::{now_ns, random, sleep_ms, spawn_in};
-use crate::sidecars::{capability, connect};
-use crate::situations::Situation;
 use crate::world::{World, in_process, lock};
 
 /// Downtime of a plugin after it ended, and the interval of the check whether its machine is up, in ms.

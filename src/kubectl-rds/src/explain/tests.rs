@@ -1,4 +1,4 @@
-//! Advice that must not be given. `tests/kubernetes/explain.rs` has the common situations, in a real cluster.
+//! Advice that must not be given. `tests/kubernetes/operation/explain.rs` has the common situations, in a real cluster.
 
 use std::fs;
 use std::path::Path;

@@ -14,11 +14,11 @@ use tonic::codegen::Service;
 
 use super::process::OnDrop;
 use crate::appliance::LATE_EXECUTION_MS;
-use crate::faults::CrashPoint;
-use crate::grpc::{Answer, Call, buffer, decode};
+use crate::nemesis::faults::CrashPoint;
 use crate::network::Endpoint;
+use crate::network::grpc::{Answer, Call, buffer, decode};
+use crate::recorder::situations::Situation;
 use crate::runtime::{ProcessId, has_ended, now_micros, random, sleep, sleep_ms};
-use crate::situations::Situation;
 use crate::world::{World, in_process, spawn_world};
 
 /// The defaults of production. After the first, the client's pings also find a broken connection.

@@ -24,9 +24,9 @@ use self::files::Files;
 pub(crate) use self::pair::PairLink;
 use self::process::Process;
 use self::target::Target;
-use crate::hosts::start_process;
+use crate::recorder::situations::Situation;
+use crate::replica::hosts::start_process;
 use crate::runtime::{ProcessId, kill, now_micros, run_thread, sleep_ms, spawn_in};
-use crate::situations::Situation;
 use crate::world::{World, lock};
 
 const POOL: &str = "/srv/rds-csi";

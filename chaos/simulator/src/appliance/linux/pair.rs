@@ -17,8 +17,8 @@ use tokio::sync::oneshot;
 
 use crate::appliance::{ApplianceKind, unavailable};
 use crate::network::Endpoint;
+use crate::recorder::situations::Situation;
 use crate::runtime::{block_for, random, run_thread, sleep, timeout};
-use crate::situations::Situation;
 use crate::world::{RunPhase, World, lock, spawn_world};
 
 /// Until a broken connection is noticed.

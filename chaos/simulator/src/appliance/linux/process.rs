@@ -11,8 +11,8 @@ use storage_server::system::{self, Disk, Draft, FileSystem, Hold, Naming, System
 
 use super::files::{Entry, File, Files, names_in};
 use super::{POOL, Server};
+use crate::recorder::situations::Situation;
 use crate::runtime::{ProcessId, block_for, block_for_ms, has_ended, kill, now_micros, random};
-use crate::situations::Situation;
 use crate::world::{World, lock};
 
 /// In ms.

@@ -8,8 +8,8 @@ use tonic::{Code, Status};
 
 use super::files::{BLOCK_BYTES, Content, Entry, File, below};
 use super::{Server, VOLUMES};
+use crate::recorder::situations::Situation;
 use crate::runtime::now_micros;
-use crate::situations::Situation;
 use crate::world::World;
 
 const TRASH: &str = "/srv/rds-csi/.rds-csi/trash";

@@ -9,8 +9,8 @@ use state_machine::{CopySource, Generation, SnapshotId, State, Topic, VolumeId};
 
 use super::files::{BLOCK_BYTES, File, below, names_in};
 use super::{RECORDS, Server, VOLUMES};
+use crate::recorder::situations::Situation;
 use crate::runtime::{now_micros, random};
-use crate::situations::Situation;
 use crate::world::World;
 
 /// Below this much free space, the guard may be at work.
