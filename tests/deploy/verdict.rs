@@ -125,7 +125,7 @@ fn the_ledger_counts_for_all_suites_and_a_fix_in_the_plugin_or_the_pair_is_cheap
     for (file, suite, hours) in [
         ("src/kubectl-rds/src/main.rs", "kubernetes", 2),
         ("src/kubectl-rds/src/undelete/mod.rs", "whole", 2),
-        ("src/storage-server/src/pair/verify.rs", "pair", 3),
+        ("src/storage-server/src/pair/verify/mod.rs", "pair", 3),
         ("src/controller/src/pair/mod.rs", "pair", 3),
     ] {
         let due = suites_of(&work, file);
@@ -151,6 +151,8 @@ fn the_areas_name_only_suites_and_paths_that_exist() {
                 _ => false,
             };
             assert!(exists, "tests/areas: {key} {word}");
+            // A new file beside a named one would be in another area.
+            assert!(!word.starts_with("src/") || word.ends_with('/'), "tests/areas: {word} is not a folder");
         }
     }
 }

@@ -1,14 +1,38 @@
-//! The files of `src/replica` depend on each other in one direction, so each can be read without those above it.
+//! Files depend on each other in one direction, so each can be read without those above it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
-use crate::{expect_none, root};
+use crate::{before_tests, expect_none, output_of, root};
 
-/// The modules that the shipped part of a file imports.
-fn imports(text: &str) -> BTreeSet<String> {
+/// The paths that the shipped part of a file imports from its package.
+fn imports(text: &str) -> Vec<String> {
     let paths = text.lines().filter_map(|line| line.strip_prefix("use crate::"));
-    paths.filter_map(|path| path.split([':', ';']).next()).map(str::to_owned).collect()
+    paths.map(|path| path.trim_end_matches(';').to_owned()).collect()
+}
+
+/// The modules that each file imports: of each path, the longest start that is a module.
+fn imported_modules(sources: &BTreeMap<String, String>) -> BTreeMap<String, BTreeSet<String>> {
+    let module_of = |path: &String| {
+        let starts = sources.keys().filter(|module| format!("{path}::").starts_with(&format!("{module}::")));
+        starts.max_by_key(|module| module.len()).cloned()
+    };
+    let of_file = |text: &str| imports(text).iter().filter_map(module_of).collect();
+    sources.iter().map(|(module, text)| (module.clone(), of_file(text))).collect()
+}
+
+/// The shipped part of each file below `directory`, by its module's path.
+fn sources(directory: &str) -> BTreeMap<String, String> {
+    let directory = root().join(directory);
+    let listed =
+        output_of("git", &["ls-files", "--cached", "--others", "--exclude-standard", "*.rs"], &directory);
+    let mut sources = BTreeMap::new();
+    for file in listed.lines() {
+        let module = file.trim_end_matches(".rs").trim_end_matches("/mod").replace('/', "::");
+        let text = fs::read_to_string(directory.join(file)).expect("a file");
+        sources.insert(module, before_tests(&text).to_owned());
+    }
+    sources
 }
 
 /// The modules that are part of a circle, or import one that is.
@@ -24,20 +48,18 @@ fn in_circles(mut modules: BTreeMap<String, BTreeSet<String>>) -> Vec<String> {
 
 #[test]
 fn the_files_of_the_replica_form_no_circle() {
-    let mut modules = BTreeMap::new();
-    for entry in fs::read_dir(root().join("src/replica/src")).expect("readable") {
-        let path = entry.expect("readable").path();
-        let name = path.file_stem().expect("a name").to_string_lossy().into_owned();
-        modules.insert(name, imports(&fs::read_to_string(&path).expect("a file")));
-    }
-    assert!(modules["replica"].contains("parts"), "imports are not recognised");
+    let modules = imported_modules(&sources("src/replica/src"));
+    assert!(modules["parts"].contains("leader::clock"), "imports are not recognised");
     expect_none("modules in or above a circle of imports", &in_circles(modules));
 }
 
 #[test]
 fn a_circle_is_detected() {
-    let files =
-        [("a", "use crate::b::B;\nuse crate::c;"), ("b", "use crate::a::{A, Z};"), ("c", "use std::fs;")];
-    let modules = files.map(|(name, text)| (name.to_owned(), imports(text)));
-    assert_eq!(in_circles(modules.into()), ["a", "b"]);
+    let files = [
+        ("a", "use crate::c::b::B;\nuse crate::c;"),
+        ("c::b", "use crate::a::{A, Z};"),
+        ("c", "use std::fs;"),
+    ];
+    let sources = files.map(|(name, text)| (name.to_owned(), text.to_owned()));
+    assert_eq!(in_circles(imported_modules(&sources.into())), ["a", "c::b"]);
 }

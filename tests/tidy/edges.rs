@@ -48,7 +48,7 @@ const TABLE: &[Row] = &[
     // It runs on operators' machines, against any version of the driver.
     row("kubectl-rds", &["proto", "text"]),
     row("bounded-http", &[]),
-    row("replica", &["backoff", "state-machine", "storage", "proto", "text", "tls"]),
+    row("replica", &["backoff", "state-machine", "storage", "proto", "tasks", "text", "tls"]),
     row("appliance", &["types", "text", "proto"]),
     // The tests run the common suite for backends against the simulated appliance and the storage server.
     row_with_tests(
@@ -57,11 +57,7 @@ const TABLE: &[Row] = &[
         &["routeros-simulator", "storage-server"],
     ),
     // Only its tests use the client.
-    row_with_tests(
-        "storage-server",
-        &["appliance", "linux", "proto", "text", "types", "tasks"],
-        &["backend"],
-    ),
+    row_with_tests("storage-server", &["appliance", "linux", "proto", "types", "tasks"], &["backend"]),
     // It replaces hardware: shared code would hide mistakes in the driver's assumptions.
     row("routeros-simulator", &[]),
     row("csi", &["types", "proto"]),
@@ -112,7 +108,9 @@ const TABLE: &[Row] = &[
     Row { package: "chaos", dependencies: None, dev_dependencies: &[] },
     // It checks recorded runs independently of the code that produced them.
     row("invariants", &[]),
-    row("pair-model", &["appliance", "types"]),
+    // The simulator uses it too.
+    row("csi-client", &["proto", "tasks"]),
+    row("pair-model", &["appliance", "storage-server", "tasks", "types"]),
     row(
         "simulator",
         &[
@@ -129,6 +127,8 @@ const TABLE: &[Row] = &[
             "storage-server",
             "tasks",
             "pair-model",
+            "csi-client",
+            "types",
         ],
     ),
 ];

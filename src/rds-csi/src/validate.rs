@@ -35,7 +35,7 @@ enum Settings {
     },
 }
 
-pub fn run(arguments: &ValidateArguments) -> Result<(), Failure> {
+pub(crate) fn run(arguments: &ValidateArguments) -> Result<(), Failure> {
     let file = match &arguments.settings {
         Settings::Controller(replica) => controller_config(replica).map(|_| &replica.config)?,
         Settings::Node { config, node_id } => node_config(config, node_id.as_deref()).map(|_| config)?,
