@@ -78,7 +78,7 @@ impl Reason {
 }
 
 /// For the texts that have no code: those of replicas before 0.5.0, and errors of CSI calls. It finds only the reasons that
-/// change an explanation. A test in `src/controller/src/problems.rs` fails if a CSI call's error loses its phrase.
+/// change an explanation. A test in `src/controller/src/pools/problems.rs` fails if a CSI call's error loses its phrase.
 fn by_phrase(field: Field, text: &str) -> Option<Reason> {
     match field {
         Field::Connection if text.contains("two machines") => Some(Reason::Contested),
