@@ -5,9 +5,6 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use csi_client::{Csi, Kubelet, Volume};
 use ctl::{Access, AccessFile};
-use proto::csi::v1::controller_client::ControllerClient;
-use proto::csi::v1::identity_client::IdentityClient;
-use proto::csi::v1::node_client::NodeClient;
 use proto::operator::v1::operator_client::OperatorClient;
 use proto::operator::v1::{ListNodesRequest, StatusReply, StatusRequest};
 use tokio::time::{Instant, sleep, timeout};
@@ -59,21 +56,6 @@ impl Cluster {
             .create_directories()
             .with_context(|| format!("cannot create directories in {}", directory.display()))?;
         Ok(kubelet)
-    }
-
-    /// The CSI Controller service of the controller `name`.
-    pub fn csi_controller(&self, name: &str) -> anyhow::Result<ControllerClient<Channel>> {
-        Ok(ControllerClient::new(self.csi_channel(name)?))
-    }
-
-    /// The CSI Identity service of the controller or node `name`.
-    pub fn csi_identity(&self, name: &str) -> anyhow::Result<IdentityClient<Channel>> {
-        Ok(IdentityClient::new(self.csi_channel(name)?))
-    }
-
-    /// The CSI Node service of the node `name`.
-    pub fn csi_node(&self, name: &str) -> anyhow::Result<NodeClient<Channel>> {
-        Ok(NodeClient::new(self.csi_channel(name)?))
     }
 
     /// The operator service of the controller `name`.

@@ -15,7 +15,6 @@ mod overview;
 mod ports;
 mod process;
 mod readiness;
-pub mod requests;
 mod samples;
 mod scenario;
 mod servers;
