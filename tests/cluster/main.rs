@@ -3,6 +3,7 @@
 //!
 //! Each test has its own cluster with the fake fabric. Those that mount something need root.
 
+mod bench;
 mod installation;
 mod monitoring;
 mod nodes;
