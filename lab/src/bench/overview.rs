@@ -87,10 +87,12 @@ async fn measure_requests(bench: &Bench, arguments: &BenchArguments, rows: &mut 
 
 async fn reads(bench: &Bench, replica: &str, clients: usize) -> anyhow::Result<[Samples; 1]> {
     let until = Instant::now() + Duration::from_secs(1);
-    sample(bench.clients(replica, clients)?.into_iter().map(|(csi, volume)| async move {
+    let connections = (0..clients).map(|_| bench.csi(replica)).collect::<anyhow::Result<Vec<_>>>()?;
+    let ids = bench.volumes.iter().map(|volume| volume.id.clone());
+    sample(connections.into_iter().zip(ids).map(|(csi, id)| async move {
         let mut rounds = Vec::new();
         while rounds.is_empty() || Instant::now() < until {
-            rounds.push([timed_call(csi.get(&volume.id)).await.context("read failed")?]);
+            rounds.push([timed_call(csi.get(&id)).await.context("read failed")?]);
         }
         Ok(rounds)
     }))

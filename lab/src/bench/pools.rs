@@ -8,7 +8,7 @@ use anyhow::ensure;
 use clap::Args;
 use commands::output::print;
 use commands::table::Table;
-use csi_client::CreateOptions;
+use csi_client::{CreateOptions, retry};
 use routeros_simulator::Simulator;
 use state_machine::ApplianceName;
 use tokio::task::JoinSet;
@@ -132,7 +132,8 @@ async fn beside_a_hang(seconds: u64) -> anyhow::Result<[Figures; 2]> {
             let csi = bench.csi(&leader)?;
             waiting.spawn(async move {
                 csi.publish(&id, NODE).await?;
-                csi.unpublish(&id, NODE).await
+                // A slow server needs longer for so many cuts than one unpublish waits.
+                retry(CALL_LIMIT, || csi.unpublish(&id, NODE)).await
             });
         }
         poll_until(CALL_LIMIT, "the ledger has the publishes that wait", async || {

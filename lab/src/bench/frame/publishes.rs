@@ -48,12 +48,7 @@ impl Attacher {
 }
 
 impl Bench {
-    /// Each client has its own connection and its own volume.
-    pub(crate) fn clients(&self, replica: &str, count: usize) -> anyhow::Result<Vec<(Csi, Volume)>> {
-        self.volumes.iter().take(count).map(|volume| Ok((self.csi(replica)?, volume.clone()))).collect()
-    }
-
-    /// Measures publishes and unpublishes.
+    /// Measures publishes and unpublishes. Each client has its own connection and its own volume.
     pub(crate) async fn publishes(
         &self,
         replica: &str,
@@ -61,12 +56,13 @@ impl Bench {
         seconds: u64,
     ) -> anyhow::Result<[Samples; 2]> {
         let until = Instant::now() + Duration::from_secs(seconds);
-        sample(self.clients(replica, clients)?.into_iter().map(|(csi, volume)| async move {
+        let clients = (0..clients).map(|volume| self.attacher(replica, volume));
+        sample(clients.collect::<anyhow::Result<Vec<_>>>()?.into_iter().map(|mut client| async move {
             let mut rounds = Vec::new();
             while rounds.is_empty() || Instant::now() < until {
                 rounds.push([
-                    timed_call(csi.publish_with(&volume, NODE)).await.context("publish failed")?,
-                    timed_call(csi.unpublish(&volume.id, NODE)).await.context("unpublish failed")?,
+                    timed_call(client.set_published(true)).await.context("publish failed")?,
+                    timed_call(client.set_published(false)).await.context("unpublish failed")?,
                 ]);
             }
             Ok(rounds)
