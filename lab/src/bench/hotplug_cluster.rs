@@ -46,8 +46,14 @@ pub(super) fn objects(vms: u32) -> Vec<Value> {
     objects
 }
 
+/// The bodies of the requests for a cluster with this number of VMs.
+pub(super) fn reviews(vms: u32, kind: Review) -> Vec<String> {
+    // The last VM of an odd number has no neighbour.
+    (0..vms - vms % 2).map(|vm| review(vm, kind).to_string()).collect()
+}
+
 /// A review for the VM with this number, or for its neighbour if the review needs an even or an odd number.
-pub(super) fn review(vm: u32, review: Review) -> Value {
+fn review(vm: u32, review: Review) -> Value {
     let (operation, object, old_object) = match review {
         // Even numbers are uncovered, odd ones covered.
         Review::DeleteUncovered => ("DELETE", Value::Null, old_pod(vm & !1)),
@@ -147,4 +153,20 @@ fn attachment_pod(vm: u32, which: &str, volumes: &[&str], exposed: &[&str]) -> V
         },
         "status": {"phase": "Running", "containerStatuses": [{"name": "hotplug-disk", "ready": true}]},
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_deletion_is_of_a_pod_that_exists() {
+        for vms in [2, 3] {
+            for body in reviews(vms, Review::DeleteCovered) {
+                let review: Value = serde_json::from_str(&body).unwrap();
+                let pod = &review["request"]["oldObject"];
+                assert!(objects(vms).contains(pod), "{vms} VMs: {}", pod["metadata"]["name"]);
+            }
+        }
+    }
 }

@@ -71,8 +71,7 @@ pub(super) async fn measure(arguments: &WebhookArguments) -> anyhow::Result<()> 
     ];
     for (what, path, review, expected) in rows {
         eprintln!("{what}: {} requests per second for {} s", arguments.rate, arguments.seconds);
-        let bodies: Arc<Vec<String>> =
-            Arc::new((0..arguments.vms).map(|vm| generated::review(vm, review).to_string()).collect());
+        let bodies = Arc::new(generated::reviews(arguments.vms, review));
         let kib = bodies.iter().map(String::len).max().unwrap_or(0) / 1024;
         let mut connections = Vec::new();
         for _ in 0..arguments.lines {
