@@ -38,7 +38,7 @@ const TABLE: &[Row] = &[
     row("testkit", &[]),
     row("types", &[]),
     row("state-machine", &["types"]),
-    row("storage", &["state-machine", "planted"]),
+    row("storage", &["state-machine", "planted", "tasks"]),
     row("linux", &["types"]),
     row("commands", &["text"]),
     row("tls", &["text"]),

@@ -8,6 +8,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use linux::atomic;
 use rustix::fs::{
     Advice, AtFlags, CWD, IFlags, Mode, OFlags, fadvise, ioctl_getflags, ioctl_setflags, linkat, open,
 };
@@ -81,13 +82,7 @@ pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
 
 /// The same, but a power cut may bring back the old file until the directory is synced.
 pub(crate) fn replace_unsynced(path: &Path, content: &[u8]) -> io::Result<()> {
-    let write = || {
-        let mut file = NamedTempFile::new_in(path.parent().ok_or(io::ErrorKind::InvalidInput)?)?;
-        file.write_all(content)?;
-        file.as_file().sync_all()?;
-        Ok(file.persist(path)?)
-    };
-    write().map(drop).map_err(at(path))
+    atomic::replace_unsynced(path, content, NamedTempFile::new_in).map(drop).map_err(at(path))
 }
 
 /// Overwrites the start of a file, which changes at most its first sector. Unlike [`replace`], this needs no new file.
