@@ -212,7 +212,6 @@ impl World {
             && (self.servers[at].facts().is_mirroring() || self.rng.one_in(3));
         if is_possible {
             self.servers[at].drbd.fail_disk(&mut self.rng);
-            self.verifications.has_failed_disk = true;
             (self.servers[at].disk_broken_until, self.burst_until) = (until, self.now + 2 * SECOND);
             // A second fault races with the servers' notes of the failure.
             let next = self.rng.pick(&[Fault::Kill, Fault::Leave, Fault::LinkCut, Fault::Partition]);

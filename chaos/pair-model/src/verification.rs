@@ -18,8 +18,6 @@ pub(crate) struct Verifications {
     /// The first bytes of the blocks that have ever been damaged.
     pub(crate) may_list: BTreeSet<u64>,
     pub(crate) lists_bad_block: bool,
-    /// A disk has failed since the last one ended. Its errors can hide a block, and its copy is then replaced.
-    pub(crate) has_failed_disk: bool,
     /// The journal's entry for the last one that has ended.
     last: Value,
     /// The server that has stored the first position of the one that has not ended.
@@ -29,7 +27,7 @@ pub(crate) struct Verifications {
 impl Verifications {
     pub(crate) fn new(has_bad_block: bool) -> Self {
         let may_list = BTreeSet::from_iter(has_bad_block.then_some(BAD_BLOCK_AT));
-        Self { may_list, lists_bad_block: false, has_failed_disk: false, last: Value::Null, begun_by: None }
+        Self { may_list, lists_bad_block: false, last: Value::Null, begun_by: None }
     }
 }
 
@@ -79,8 +77,7 @@ impl World {
             self.count("verification resumed by the other server");
         }
         let [first, second] = self.servers.each_ref().map(|server| server.drbd.blocks.has_bad_block);
-        let is_excused = std::mem::take(&mut self.verifications.has_failed_disk);
-        if first != second && !is_excused && !self.verifications.lists_bad_block {
+        if first != second && !self.verifications.lists_bad_block {
             self.violate("verification", format!("server {at} has verified, and misses the bad block"));
         }
     }
