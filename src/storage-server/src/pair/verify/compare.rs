@@ -105,16 +105,52 @@ fn unequal(copies: &mut impl Copies, ranges: &[Range<u64>], unit_bytes: u64) -> 
     Ok(unequal.map(|(bytes, sums)| Difference { bytes, sums }).collect())
 }
 
-fn confirmed(copies: &mut impl Copies, suspects: Vec<Difference>) -> io::Result<Vec<Difference>> {
-    let mut suspects = unchanged(copies, &suspects)?;
-    for _ in 0..CONFIRMATIONS {
+/// Those of the suspects that keep their two sums for long enough, or that become unreadable meanwhile.
+pub(super) fn confirmed(
+    copies: &mut impl Copies,
+    mut suspects: Vec<Difference>,
+) -> io::Result<Vec<Difference>> {
+    let mut found = Vec::new();
+    for round in 0..=CONFIRMATIONS {
         if suspects.is_empty() {
             break;
         }
-        copies.wait(CONFIRMATION_PAUSE);
-        suspects = unchanged(copies, &suspects)?;
+        if round > 0 {
+            copies.wait(CONFIRMATION_PAUSE);
+        }
+        for batch in std::mem::take(&mut suspects).chunks(MAX_SUMS) {
+            for (block, sums) in batch.iter().zip(copies.sums(&places(batch), BLOCK)?) {
+                if sums.contains(&None) {
+                    found.push(Difference { bytes: block.bytes.clone(), sums });
+                } else if sums == block.sums {
+                    suspects.push(block.clone());
+                }
+            }
+        }
     }
-    Ok(suspects)
+    found.extend(suspects);
+    Ok(found)
+}
+
+/// What the read that saves a block says about it.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Reread {
+    Damaged,
+    /// A sector has become readable, and the copies differ. That may be a write, so it needs a confirmation.
+    Suspect,
+    Written,
+}
+
+impl Reread {
+    pub(super) fn of(before: [Sum; 2], now: [Sum; 2]) -> Self {
+        if now == before || now.contains(&None) {
+            Self::Damaged
+        } else if before.contains(&None) && now[0] != now[1] {
+            Self::Suspect
+        } else {
+            Self::Written
+        }
+    }
 }
 
 #[cfg(test)]
@@ -149,6 +185,8 @@ mod tests {
         let content = |block, seconds| match block {
             7 | 10_240 => [Some(1), Some(2)],
             9_000 => [Some(1), None],
+            // Damaged, and unreadable before that is confirmed.
+            5 => [Some(1), (seconds < 5).then_some(2)],
             10_000 => [None, None],
             // A write that reaches one disk very late.
             8 if seconds < 15 => [Some(1), Some(2)],
@@ -156,7 +194,7 @@ mod tests {
             10..9_000 => [Some(seconds), Some(seconds + 1)],
             _ => [Some(1), Some(1)],
         };
-        assert_eq!(found(5, content), [7, 9_000, 10_000, 10_240]);
+        assert_eq!(found(6, content), [5, 7, 9_000, 10_000, 10_240]);
     }
 
     #[test]
@@ -166,6 +204,19 @@ mod tests {
         let mut now = Model(|block, _| [[1, 2], [1, 1], [3, 3]][block as usize].map(Some), 0);
         assert_eq!(unchanged(&mut now, &known).unwrap(), known[..1]);
         assert_eq!(overwritten(&mut now, &known).unwrap(), known[1..2]);
+    }
+
+    #[test]
+    fn a_sector_that_becomes_readable_or_unreadable_is_no_write() {
+        for (before, now, expected) in [
+            ([Some(1), Some(2)], [Some(1), Some(2)], Reread::Damaged),
+            ([Some(1), Some(2)], [Some(1), None], Reread::Damaged),
+            ([Some(1), None], [Some(1), Some(2)], Reread::Suspect),
+            ([Some(1), None], [Some(1), Some(1)], Reread::Written),
+            ([Some(1), Some(2)], [Some(3), Some(2)], Reread::Written),
+        ] {
+            assert_eq!(Reread::of(before, now), expected, "{before:?}, then {now:?}");
+        }
     }
 
     #[test]

@@ -27,7 +27,7 @@ use super::files::{Item, Mark, PairFiles, VERIFYING};
 use super::not_primary;
 use super::server::Server;
 use crate::config::ServerConfig;
-use compare::{CHUNK, Difference};
+use compare::{CHUNK, Difference, Reread};
 pub use journal::BlockOwner;
 use journal::{Directory, Journal};
 pub(super) use mail::Mailbox;
@@ -142,22 +142,42 @@ fn compare_rest(
 
 /// Saves both versions. Returns the blocks that were not written to meanwhile.
 fn save(
-    servers: &Servers<'_>,
+    servers: &mut Servers<'_>,
     directory: &Directory<'_>,
     blocks: &[Difference],
 ) -> io::Result<Vec<Difference>> {
-    let sum = |content: &Vec<u8>| (!content.is_empty()).then(|| crc32fast::hash(content));
     let mut saved = Vec::new();
+    let suspects = save_damaged(servers, directory, blocks, &mut saved)?;
+    let confirmed = compare::confirmed(servers, suspects)?;
+    // Only once more: a sector that keeps coming and going must not hold the verification up.
+    save_damaged(servers, directory, &confirmed, &mut saved)?;
+    Ok(saved)
+}
+
+/// Returns the [suspects](Reread::Suspect), which are not saved.
+fn save_damaged(
+    servers: &Servers<'_>,
+    directory: &Directory<'_>,
+    blocks: &[Difference],
+    saved: &mut Vec<Difference>,
+) -> io::Result<Vec<Difference>> {
+    let sum = |content: &Vec<u8>| (!content.is_empty()).then(|| crc32fast::hash(content));
+    let mut suspects = Vec::new();
     for batch in blocks.chunks(mail::MAX_DATA_BLOCKS) {
-        for (block, contents) in batch.iter().zip(servers.contents(&compare::places(batch))?) {
-            if contents.each_ref().map(sum) == block.sums {
-                servers.check()?;
-                directory.save(block, &contents)?;
-                saved.push(block.clone());
+        for (before, contents) in batch.iter().zip(servers.contents(&compare::places(batch))?) {
+            let block = Difference { bytes: before.bytes.clone(), sums: contents.each_ref().map(sum) };
+            match Reread::of(before.sums, block.sums) {
+                Reread::Damaged => {
+                    servers.check()?;
+                    directory.save(&block, &contents)?;
+                    saved.push(block);
+                }
+                Reread::Suspect => suspects.push(block),
+                Reread::Written => {}
             }
         }
     }
-    Ok(saved)
+    Ok(suspects)
 }
 
 /// The blocks that are known to differ, in words. Empty if there are none.
