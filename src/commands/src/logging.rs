@@ -15,15 +15,17 @@ use repeated::Repeated;
 
 const LEVELS: &str = "error, warn, info, debug, trace and off";
 /// The modules that a filter may name without a level: the program's own, and libraries with useful logs.
-const MODULES: [&str; 34] = [
+const MODULES: [&str; 39] = [
     "appliance",
     "axum",
     "backend",
     "backoff",
     "bounded_http",
+    "certificates",
     "commands",
     "controller",
     "csi",
+    "ctl",
     "h2",
     "hyper",
     "hyper_util",
@@ -31,6 +33,7 @@ const MODULES: [&str; 34] = [
     "kube_client",
     "kube_runtime",
     "lab",
+    "linux",
     "mio",
     "node",
     "observer",
@@ -41,6 +44,7 @@ const MODULES: [&str; 34] = [
     "routeros_simulator",
     "russh",
     "rustls",
+    "server_admin",
     "sled",
     "state_machine",
     "storage",
@@ -50,6 +54,15 @@ const MODULES: [&str; 34] = [
     "tls",
     "tonic",
     "tower",
+    "types",
+];
+/// Released filters select the commands as modules of `commands`. Each has its place beside it.
+const COMMANDS: [(&str, &str); 5] = [
+    ("commands::cluster_certificates", "certificates::command"),
+    ("commands::ctl", "ctl"),
+    ("commands::server", "server_admin"),
+    ("commands::services", "controller::command"),
+    ("commands::services", "node::command"),
 ];
 
 #[derive(Debug, Clone, Args)]
@@ -139,8 +152,11 @@ fn directives(text: &str) -> Result<String, String> {
         };
         // `rds_csi` selects the packages of the program's commands.
         match directive.strip_prefix("rds_csi") {
-            Some(rest) => directives.extend(["commands", "lab"].map(|package| format!("{package}{rest}"))),
-            None => directives.push(directive),
+            Some(rest) => {
+                directives.extend(with_commands(format!("commands{rest}")));
+                directives.push(format!("lab{rest}"));
+            }
+            None => directives.extend(with_commands(directive)),
         }
     }
     // At `info`, openraft logs a hundred lines per second on a replica without a quorum.
@@ -148,6 +164,20 @@ fn directives(text: &str) -> Result<String, String> {
         directives.push("openraft=warn".to_owned());
     }
     Ok(directives.join(","))
+}
+
+/// The directive, and the same for each of the [`COMMANDS`] that it selects.
+fn with_commands(directive: String) -> Vec<String> {
+    let (module, level) = directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()));
+    let mut directives = vec![directive.clone()];
+    for (name, place) in COMMANDS {
+        if module == "commands" {
+            directives.push(format!("{place}{level}"));
+        } else if let Some(rest) = directive.strip_prefix(name) {
+            directives.push(format!("{place}{rest}"));
+        }
+    }
+    directives
 }
 
 fn level(word: &str) -> Option<LevelFilter> {
@@ -178,7 +208,12 @@ mod tests {
             ("info,openraft=info", "info,openraft=info"),
             ("warn,openraft::raft=debug", "warn,openraft::raft=debug"),
             ("replica", "replica"),
-            ("rds_csi::ctl=debug", "commands::ctl=debug,lab::ctl=debug"),
+            ("rds_csi::ctl=debug", "commands::ctl=debug,ctl=debug,lab::ctl=debug"),
+            ("commands::server::setup", "commands::server::setup,server_admin::setup"),
+            (
+                "commands=warn",
+                "commands=warn,certificates::command=warn,ctl=warn,server_admin=warn,controller::command=warn,node::command=warn",
+            ),
             ("info,[call{id=3}]=debug", "info,[call{id=3}]=debug,openraft=warn"),
         ] {
             assert_eq!(directives(text).as_deref(), Ok(read), "{text:?}");
