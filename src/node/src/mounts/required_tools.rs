@@ -82,7 +82,9 @@ mod tests {
 
     #[test]
     fn the_list_has_every_tool_that_is_called() {
-        let mut called = called_under(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
+        let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+        let mut called = called_under(&package.join("src"));
+        called.extend(called_under(&package.join("../linux/src")));
         // Only the loop fabric uses it.
         assert!(called.remove("losetup"));
         // Volumes work without it.

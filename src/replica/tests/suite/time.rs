@@ -137,7 +137,7 @@ fn sources_below(directory: &Path, found: &mut Vec<PathBuf>) {
 fn the_ledger_and_raft_read_no_wall_clock() {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut sources = Vec::new();
-    for directory in ["src", "../state-machine/src", "../../storage/src"] {
+    for directory in ["src", "../state-machine/src", "../types/src", "../../storage/src"] {
         sources_below(&here.join(directory), &mut sources);
     }
     assert!(sources.len() > 30, "only {} sources", sources.len());
