@@ -106,8 +106,6 @@ pub struct Pool {
     pub(crate) workers: Workers,
     pub(crate) admission: Admission,
     pub(crate) closed: CancellationToken,
-    /// See [`Pool::holding`].
-    _held: Option<Hold>,
 }
 
 /// What several parts need. It lasts only while the pool is opened: each part keeps what it uses.
@@ -183,7 +181,6 @@ impl Pool {
             workers: Workers::default(),
             admission: Admission::default(),
             closed,
-            _held: None,
         })
     }
 
@@ -193,9 +190,10 @@ impl Pool {
         self
     }
 
-    /// Keeps `held` for as long as the pool is open.
+    /// Keeps `held` for as long as the pool is open, or a copy or a chore that outlives it.
     pub(crate) fn holding(self, held: Option<Hold>) -> Self {
-        Self { _held: held, ..self }
+        self.records.keep(held);
+        self
     }
 
     /// Makes each request that depends on a setting call `read` first, which returns the present settings or their mistakes.

@@ -48,7 +48,7 @@ use crate::config::ServerConfig;
 use crate::durable::{at, if_there};
 use crate::error::{PoolError, Result};
 use crate::store::Store;
-use crate::system::{Disk, Naming, System};
+use crate::system::{Disk, Hold, Naming, System};
 pub(crate) use ballast::BALLAST_BYTES;
 pub(crate) use snapshots::{Origin, SnapshotRecord, reserved_bytes, snapshot_path};
 pub(crate) use trash::TrashRecord;
@@ -163,13 +163,21 @@ pub(crate) struct Records {
     synced_identity: Mutex<Option<PoolIdentity>>,
     /// See [`Records::take_last_cut`].
     last_cut: Mutex<Option<ExportId>>,
+    /// See [`Records::keep`].
+    kept: Mutex<Option<Hold>>,
 }
 
 impl Records {
+    /// Keeps `held` until the records are dropped. Whatever has a file of the pool open has them too.
+    pub(crate) fn keep(&self, held: Option<Hold>) {
+        *self.kept.lock() = held;
+    }
+
     fn of(config: &ServerConfig, system: &System) -> Self {
         Self {
             disk: system.disk.clone(),
             store: system.store.clone(),
+            kept: Mutex::default(),
             root: config.directory.clone(),
             state: config.directory.join(STATE_DIRECTORY),
             group: Mutex::default(),
