@@ -147,37 +147,44 @@ fn save(
     blocks: &[Difference],
 ) -> io::Result<Vec<Difference>> {
     let mut saved = Vec::new();
-    let suspects = save_damaged(servers, directory, blocks, &mut saved)?;
-    let confirmed = compare::confirmed(servers, suspects)?;
-    // Only once more: a sector that keeps coming and going must not hold the verification up.
-    save_damaged(servers, directory, &confirmed, &mut saved)?;
-    Ok(saved)
-}
-
-/// Returns the [suspects](Reread::Suspect), which are not saved.
-fn save_damaged(
-    servers: &Servers<'_>,
-    directory: &Directory<'_>,
-    blocks: &[Difference],
-    saved: &mut Vec<Difference>,
-) -> io::Result<Vec<Difference>> {
-    let sum = |content: &Vec<u8>| (!content.is_empty()).then(|| crc32fast::hash(content));
     let mut suspects = Vec::new();
+    let mut keep = |servers: &Servers<'_>, block: Difference, contents: &[Vec<u8>; 2]| {
+        servers.check()?;
+        directory.save(&block, contents)?;
+        saved.push(block);
+        io::Result::Ok(())
+    };
     for batch in blocks.chunks(mail::MAX_DATA_BLOCKS) {
-        for (before, contents) in batch.iter().zip(servers.contents(&compare::places(batch))?) {
-            let block = Difference { bytes: before.bytes.clone(), sums: contents.each_ref().map(sum) };
-            match Reread::of(before.sums, block.sums) {
-                Reread::Damaged => {
-                    servers.check()?;
-                    directory.save(&block, &contents)?;
-                    saved.push(block);
-                }
+        for (verdict, block, contents) in reread(servers, batch)? {
+            match verdict {
+                Reread::Damaged => keep(servers, block, &contents)?,
                 Reread::Suspect => suspects.push(block),
                 Reread::Written => {}
             }
         }
     }
-    Ok(suspects)
+    for batch in compare::confirmed(servers, suspects)?.chunks(mail::MAX_DATA_BLOCKS) {
+        for (verdict, block, contents) in reread(servers, batch)? {
+            // A sector that comes and goes a second time counts as damaged.
+            if verdict != Reread::Written {
+                keep(servers, block, &contents)?;
+            }
+        }
+    }
+    Ok(saved)
+}
+
+/// What has become of a block, the block with its new sums, and its two contents.
+type RereadBlock = (Reread, Difference, [Vec<u8>; 2]);
+
+fn reread(servers: &Servers<'_>, blocks: &[Difference]) -> io::Result<Vec<RereadBlock>> {
+    let sum = |content: &Vec<u8>| (!content.is_empty()).then(|| crc32fast::hash(content));
+    let mut read = Vec::new();
+    for (before, contents) in blocks.iter().zip(servers.contents(&compare::places(blocks))?) {
+        let block = Difference { bytes: before.bytes.clone(), sums: contents.each_ref().map(sum) };
+        read.push((Reread::of(before.sums, block.sums), block, contents));
+    }
+    Ok(read)
 }
 
 /// The blocks that are known to differ, in words. Empty if there are none.
