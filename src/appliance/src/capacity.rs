@@ -20,7 +20,7 @@ pub struct Capacity {
     pub volume_bytes: Option<u64>,
     /// What is set aside for snapshots.
     pub snapshot_bytes: u64,
-    /// The other figures count its space as free. RouterOS and a server before 0.4.0 have none.
+    /// A server of 0.4.0 counts all of its space as free and as unwritten. RouterOS and a server before 0.4.0 have none.
     pub trash: Option<TrashTotals>,
 }
 
@@ -41,6 +41,12 @@ impl Capacity {
     /// The largest volume that the pool admits.
     pub fn room_bytes(self, is_preallocated: bool) -> u64 {
         if is_preallocated { self.preallocatable_bytes } else { self.free_bytes }
+    }
+
+    /// The largest volume for which no entry of the trash has to go.
+    pub fn room_beside_trash_bytes(self, is_preallocated: bool) -> u64 {
+        let yielding_bytes = self.trash.map_or(0, |trash| trash.bytes.saturating_sub(trash.held_bytes));
+        self.free_bytes.saturating_sub(yielding_bytes).min(self.room_bytes(is_preallocated))
     }
 
     /// The figures once further volumes exist, which may all be preallocated.

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use types::{SnapshotContent, SnapshotId, VolumeId};
 
+use crate::Requester;
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotSpec {
     pub id: SnapshotId,
@@ -13,6 +15,8 @@ pub struct SnapshotSpec {
     /// Only a removal reads it, and spares a snapshot of another moment. With 0, the ledger never saw the snapshot taken: the
     /// removal then undoes a creation, and spares what another ledger made. Releases before 0.4.0 send none.
     pub taken_at_ms: Option<u64>,
+    /// Only a creation reads it.
+    pub requester: Requester,
 }
 
 /// A snapshot as reported by the appliance.
@@ -23,6 +27,9 @@ pub struct StoredSnapshot {
     /// What had been written to each volume: the most that the snapshot can occupy. Without the deleted members of
     /// a group, which `content` still has.
     pub data_bytes: BTreeMap<VolumeId, u64>,
+    /// For each member: what the pool could promise in addition without it. A member is missing while the server is counting,
+    /// and before 0.5.0.
+    pub frees_bytes: BTreeMap<VolumeId, u64>,
     /// Its directory in the pool.
     pub path: String,
     /// Present if it is expendable.

@@ -2,6 +2,8 @@
 
 use types::{AppliancePath, ByteSize, Nqn, VolumeId};
 
+use crate::Requester;
+
 const FILE_SUFFIX: &str = ".img";
 
 /// The disk that a volume needs.
@@ -19,6 +21,8 @@ pub struct DiskSpec {
     pub is_preallocated: bool,
     /// See [`types::VolumeParameters::is_read_only`].
     pub is_read_only: bool,
+    /// Only a creation, an expansion and a replacement read it.
+    pub requester: Requester,
 }
 
 impl DiskSpec {

@@ -154,6 +154,10 @@ pub trait Trash: Send + Sync {
         keeping: Keeping,
     ) -> Result<(), BackendError>;
 
+    /// As [`Copies::remove_snapshot`], but each removed member becomes an entry, unless it is expendable. Release 0.4.0 would
+    /// take such an entry for a volume, so call it only from cluster version 9 on. A server before 0.5.0 keeps nothing.
+    async fn discard_snapshot(&self, spec: &SnapshotSpec, keeping: Keeping) -> Result<(), BackendError>;
+
     /// One entry, or all. Read-only. A server before 0.4.0 rejects the question.
     async fn entries(&self, only: Option<&VolumeId>) -> Result<Vec<TrashEntry>, BackendError>;
 
@@ -161,13 +165,37 @@ pub trait Trash: Send + Sync {
     /// than remove another entry.
     async fn undelete(&self, claimant: Claimant, spec: &DiskSpec) -> Result<(), BackendError>;
 
-    /// Removes an entry for good, but never the volume that it has become. Idempotent, and needs no term.
+    /// Makes an entry that was a snapshot a single snapshot again, with the ID that [`crate::snapshot_of_entry`] gives. Idempotent,
+    /// and needs no term.
+    async fn undelete_snapshot(&self, claimant: Claimant, id: &VolumeId) -> Result<StoredSnapshot, BackendError>;
+
+    /// Removes an entry for good, but never what it has become. Ends a replacement that is only prepared. Idempotent, and needs
+    /// no term.
     async fn purge(
         &self,
         claimant: Claimant,
         id: &VolumeId,
         only_if_undeleted: bool,
     ) -> Result<(), BackendError>;
+
+    /// Says why [`Trash::prepare_replacement`] would fail now for one of these volumes, also for a lack of room for all of them
+    /// together. Read-only.
+    async fn foresee_replacements(&self, asked: &[(DiskSpec, ImageSource)]) -> Result<(), BackendError>;
+
+    /// Copies the source, and sets aside the room that the volume's present data needs. The volume's data stays as it is, but
+    /// the server refuses its attachment, expansion and copies until the replacement is finished or abandoned. Ends an earlier
+    /// prepared replacement of the volume. Idempotent, also after the finish.
+    ///
+    /// Fails without a change: with [`BackendError::Full`]; with [`BackendError::Conflict`] if the volume has an export; with
+    /// [`BackendError::Rejected`] if the source is missing, damaged or larger than the volume, or the server is older than 0.5.0.
+    async fn prepare_replacement(&self, spec: &DiskSpec, replacement: &Replacement) -> Result<(), BackendError>;
+
+    /// Swaps the prepared copy in, at one moment. It needs no room, and no source any more. Idempotent. Fails with
+    /// [`BackendError::Conflict`], without a change, if the pool does not know the replacement.
+    async fn finish_replacement(&self, spec: &DiskSpec, id: &VolumeId) -> Result<(), BackendError>;
+
+    /// Ends a replacement that is only prepared. Idempotent. A finished one stays in effect, and keeps its entry.
+    async fn abandon_replacement(&self, spec: &DiskSpec, id: &VolumeId) -> Result<(), BackendError>;
 }
 
 /// Keeps backups of the ledger beside the volumes.
