@@ -83,10 +83,18 @@ pub enum Bug {
     CutWaitsForDeletions,
     /// A deleted volume is kept for a tenth of its time.
     TrashEndsEarly,
-    /// The space of the trash counts as promised.
+    /// Entries of the trash that are past their hold do not give way to a request.
     TrashIsNotFree,
     /// Nothing leaves the trash before its time.
     TrashMakesNoRoom,
+    /// A request takes the room of an entry of the trash that is still held.
+    HeldEntryEvicted,
+    /// Blocks that a snapshot or an entry of the trash shares with a volume are not counted as promised.
+    SharedBlocksForgotten,
+    /// A rollback begins although one of its volumes has an attachment.
+    RollbackIgnoresAttachment,
+    /// A volume is published while its rollback is not finished.
+    PublishDuringRollback,
 }
 
 pub const BUGS: &[Bug] = &[
@@ -130,6 +138,10 @@ pub const BUGS: &[Bug] = &[
     Bug::TrashEndsEarly,
     Bug::TrashIsNotFree,
     Bug::TrashMakesNoRoom,
+    Bug::HeldEntryEvicted,
+    Bug::SharedBlocksForgotten,
+    Bug::RollbackIgnoresAttachment,
+    Bug::PublishDuringRollback,
 ];
 
 impl Bug {
@@ -177,6 +189,10 @@ impl Bug {
             Self::TrashEndsEarly => "trash-ends-early",
             Self::TrashIsNotFree => "trash-is-not-free",
             Self::TrashMakesNoRoom => "trash-makes-no-room",
+            Self::HeldEntryEvicted => "held-entry-evicted",
+            Self::SharedBlocksForgotten => "shared-blocks-forgotten",
+            Self::RollbackIgnoresAttachment => "rollback-ignores-attachment",
+            Self::PublishDuringRollback => "publish-during-rollback",
         }
     }
 }
