@@ -19,9 +19,11 @@ const OWN_WITH_MANY_STREAMS: &[&str] = &["node.proto"];
 const READ_BY_PLUGIN: &[&str] = &[
     "Appliance",
     "Attachment",
+    "EarlyRemoval",
     "Finding",
     "ListNodesReply",
     "ListOrphansReply",
+    "ListSnapshotsReply",
     "ListTrashReply",
     "Migration",
     "Names",
@@ -33,10 +35,15 @@ const READ_BY_PLUGIN: &[&str] = &[
     "Problem",
     "Record",
     "ReplicaStatus",
+    "RollbackReply",
+    "RolledBack",
+    "Snapshot",
+    "SnapshotNames",
     "Space",
     "StatusReply",
     "TrashEntry",
     "UndeleteReply",
+    "UndeleteSnapshotReply",
     "Volume",
 ];
 
@@ -104,6 +111,7 @@ fn compile(files: &[&str], default_stubs: bool, codec: &str) -> Result<(), Box<d
         .field_attribute(".rdscsi.operator.v1.Volume.source", ONLY_IF_SET)
         .field_attribute(".rdscsi.operator.v1.Volume.written_bytes", ONLY_IF_SET)
         .field_attribute(".rdscsi.operator.v1.Volume.names", ONLY_IF_SET)
+        .field_attribute(".rdscsi.operator.v1.Volume.rolling_back_to", ONLY_IF_SET)
         .field_attribute(".rdscsi.operator.v1.Snapshot.names", ONLY_IF_SET)
         .field_attribute(".rdscsi.operator.v1.Migration.names", ONLY_IF_SET)
         .field_attribute(".rdscsi.operator.v1.Attachment.usage", ONLY_IF_SET)

@@ -45,6 +45,9 @@ codes! {
     IoStalled "io_stalled" ERROR,
     VolumeWaits "volume_waits" WARNING,
     MigrationOverdue "migration_overdue" WARNING,
+    RollbackWaits "rollback_waits" ERROR,
+    TrashRemovedEarly "trash_removed_early" WARNING,
+    ScheduleFailed "schedule_failed" WARNING,
 }
 
 impl Problem {
