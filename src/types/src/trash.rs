@@ -1,8 +1,18 @@
 //! What goes into a server's trash with a volume, so that it can come back without this ledger. No rule reads any of it.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
+use crate::is_default;
 use crate::parameters::VolumeParameters;
+
+/// The annotation of an undeleted claim with a [`VmIdentity`] as JSON. A new VM of that name gets the identity.
+pub const VM_IDENTITY_ANNOTATION: &str = "rds.csi.srvlab.io/vm-identity";
+/// KubeVirt's label of the claim with a VM's TPM and EFI state. Its value is the VM's name.
+pub const VM_STATE_LABEL: &str = "persistent-state-for";
+/// The label of a VolumeSnapshot or VirtualMachineSnapshot that a schedule has made. Its value is the schedule's name.
+pub const SCHEDULE_LABEL: &str = "rds.csi.srvlab.io/schedule";
 
 /// The claim of a volume that is being deleted, as its PersistentVolume describes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,4 +33,75 @@ pub struct TrashLabel {
     pub claim: Option<FormerClaim>,
     /// The last VM that the volume was published for, as `NAMESPACE/NAME`.
     pub vm: Option<String>,
+    /// Only of an entry that was a snapshot.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub snapshot: Option<SnapshotNames>,
+}
+
+/// What a snapshot is called in Kubernetes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SnapshotNames {
+    pub namespace: String,
+    /// Of the VolumeSnapshot.
+    pub name: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub class: Option<String>,
+    /// The claim that it was taken of.
+    #[serde(skip_serializing_if = "is_default")]
+    pub claim: Option<String>,
+    /// The VirtualMachineSnapshot that it is a part of.
+    #[serde(skip_serializing_if = "is_default")]
+    pub vm_snapshot: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub schedule: Option<String>,
+}
+
+/// What a claim or a VolumeSnapshot had besides its names. Pools and PersistentVolumes store it as JSON, so a name never changes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TrashDetails {
+    #[serde(skip_serializing_if = "is_default")]
+    pub labels: BTreeMap<String, String>,
+    /// Without those of Kubernetes' binding and provisioning.
+    #[serde(skip_serializing_if = "is_default")]
+    pub annotations: BTreeMap<String, String>,
+    /// Some labels or annotations were too large to keep.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_partial: bool,
+    /// `spec.resources.requests.storage`, as Kubernetes wrote it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub requested: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub data_source: Option<DataSource>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub data_source_ref: Option<DataSource>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub attributes_class: Option<String>,
+    /// The last VM that used the claim.
+    #[serde(skip_serializing_if = "is_default")]
+    pub vm: Option<VmIdentity>,
+}
+
+/// Its JSON is that of a claim's `dataSource` and `dataSourceRef`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct DataSource {
+    #[serde(skip_serializing_if = "is_default")]
+    pub api_group: Option<String>,
+    pub kind: String,
+    pub name: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub namespace: Option<String>,
+}
+
+/// A VM in the claim's namespace. Its TPM's state and cloud-init's instance ID depend on the firmware's values.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VmIdentity {
+    pub name: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub firmware_uuid: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub firmware_serial: Option<String>,
 }
