@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::ids::VolumeId;
 use crate::is_default;
 use crate::parameters::VolumeParameters;
 
@@ -33,9 +34,15 @@ pub struct TrashLabel {
     pub claim: Option<FormerClaim>,
     /// The last VM that the volume was published for, as `NAMESPACE/NAME`.
     pub vm: Option<String>,
-    /// Only of an entry that was a snapshot.
+    /// The IDs that the volume had before it was undeleted.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub snapshot: Option<SnapshotNames>,
+    pub former_ids: Vec<VolumeId>,
+    /// See [`TrashDetails::is_superseded`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_superseded: bool,
+    /// Only of an entry that was a snapshot: the names of the members, by their volumes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub snapshots: BTreeMap<VolumeId, SnapshotNames>,
 }
 
 /// What a snapshot is called in Kubernetes.
@@ -81,6 +88,9 @@ pub struct TrashDetails {
     /// The last VM that used the claim.
     #[serde(skip_serializing_if = "is_default")]
     pub vm: Option<VmIdentity>,
+    /// The claim had a VM's TPM and EFI state, and the VM went on with another claim after a migration.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_superseded: bool,
 }
 
 /// Its JSON is that of a claim's `dataSource` and `dataSourceRef`.
