@@ -81,6 +81,10 @@ pub enum EventReason {
     PodRecovered,
     /// The pod of a dead node is left alone.
     PodNotRecovered,
+    /// The volume has got the data of a snapshot, or of an entry of the trash.
+    VolumeRolledBack,
+    /// A rollback has failed, and the volume has its data as before.
+    RollbackAbandoned,
 }
 
 impl EventReason {
@@ -106,6 +110,8 @@ impl EventReason {
             Self::RecoveryAbandoned => "RecoveryAbandoned",
             Self::PodRecovered => "PodRecovered",
             Self::PodNotRecovered => "PodNotRecovered",
+            Self::VolumeRolledBack => "VolumeRolledBack",
+            Self::RollbackAbandoned => "RollbackAbandoned",
         }
     }
 
@@ -123,6 +129,7 @@ impl EventReason {
             | Self::RecoveryAbandoned
             | Self::PodRecovered
             | Self::PodNotRecovered
+            | Self::RollbackAbandoned
             | Self::StorageAddressDiffers => "Warning",
             Self::MigrationStarted
             | Self::MigrationCompleted
@@ -130,6 +137,7 @@ impl EventReason {
             | Self::VolumeDetached
             | Self::HotplugVolumeHeld
             | Self::NodeReturned
+            | Self::VolumeRolledBack
             | Self::HotplugVolumeLeaving => "Normal",
         }
     }

@@ -1,4 +1,4 @@
-//! The driver's connection to Kubernetes: watches, events, token reviews, Secrets, the hotplug webhook and recovery.
+//! The driver's connection to Kubernetes: watches, events, token reviews, Secrets, the webhooks, notes on PersistentVolumes and recovery.
 //!
 //! [`Observer`] watches the cluster, and [`Index`] answers from the facts that it keeps. Every answer is
 //! known, absent or unknown, and unknown never reads as absent: a kind is unknown until it is listed
@@ -12,11 +12,13 @@ mod facts;
 pub mod hotplug;
 mod index;
 mod labels;
+mod notes;
 mod objects;
 mod permits;
 mod quantity;
 mod reader;
 pub mod recovery;
+mod requests;
 mod secrets;
 mod snapshots;
 mod tokens;
@@ -27,13 +29,19 @@ pub use client::{ConnectError, connect, connect_anonymously};
 pub use events::{Event, EventOutcome, EventReason, Events, Subject};
 pub use facts::{Answer, ClaimRef, Kind, NodeSeen, UnknownReason};
 pub use index::{
-    AwaitedResult, DEFAULT_COMPLETION_SECONDS_PER_GIB, Health, Index, MAX_FACTS_OF_A_KIND, MigrationSeen,
-    Names, PodSeen, UNLIMITED_COMPLETION_SECONDS, Users, VmSeen,
+    AwaitedResult, ClaimDetails, DEFAULT_COMPLETION_SECONDS_PER_GIB, DeletedSnapshot, Health, Index,
+    MAX_FACTS_OF_A_KIND, MigrationSeen, Names, PodSeen, ScheduleSeen, UNLIMITED_COMPLETION_SECONDS, Users,
+    VmSeen,
 };
 pub use kube::Client;
 pub use labels::node_labels;
+pub use objects::kubevirt::VmSpec;
+pub use objects::snapshots::{
+    EXPIRED_ANNOTATION, FAILURE_ANNOTATION, SUBJECT_ANNOTATION, TAKEN_ANNOTATION, vm_snapshot_uid,
+};
 pub use objects::{RECOVERY_TAINT, RecordedError};
 pub use quantity::bytes as quantity_bytes;
+pub use requests::{Collection, RequestError, Requests};
 pub use secrets::{Secrets, StoredSecret, WriteError, date_of_api_server, trust_webhooks};
 pub use snapshots::snapshot_handles;
 pub use tokens::{
@@ -44,6 +52,6 @@ pub use watch::{LIST_PAGE, LIST_TIMEOUT, Observer, Settings, SimulatedKubernetes
 #[doc(hidden)]
 pub use webhook::uid_of_review;
 pub use webhook::{
-    CREATE_PATH, DELETE_PATH, Hold, MAX_REVIEW_BYTES, RESPONSE_TIMEOUT, TimeLimits, Webhook, WebhookOutcome,
-    WebhookSettings,
+    CREATE_PATH, DELETE_PATH, Hold, MAX_REVIEW_BYTES, RESPONSE_TIMEOUT, TimeLimits, VM_PATH, Webhook,
+    WebhookOutcome, WebhookSettings,
 };

@@ -1,5 +1,6 @@
 //! Parses API objects into facts. Fields that no fact needs are not parsed.
 
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use kube::core::{ApiResource, GroupVersionKind, NotUsed, Object, ObjectMeta, Resource};
@@ -9,14 +10,17 @@ use serde_json::Value;
 use thiserror::Error;
 use types::NodeId;
 
-mod kubevirt;
+mod claim;
+pub(crate) mod kubevirt;
 pub(crate) mod pod;
+pub(crate) mod snapshots;
 
 use crate::facts::{
-    ClaimFact, ClaimRef, Fact, Kind, NamespaceFact, NodeFact, PodFact, SettingsFact, VmiFact, VmimFact,
-    VolumeFact,
+    ClaimFact, ClaimRef, ContentFact, Fact, Kind, NamespaceFact, NodeFact, Note, PodFact, ScheduleFact,
+    SettingsFact, SnapshotFact, VmFact, VmSnapshotFact, VmiFact, VmimFact, VolumeFact,
 };
 use crate::index::{Change, Health, Index, Table};
+use crate::reader::{Item, ReadError};
 
 /// The taint with which an administrator confirms that a node is off (KEP 2268).
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
@@ -42,6 +46,13 @@ pub(crate) trait Watched: Fact + Send + Sync + Sized + 'static {
     fn read(object: Self::Object, driver: &str) -> Option<Self>;
     fn table(index: &mut Index) -> &mut Table<Self>;
 
+    fn parse(item: &Item) -> Result<Self::Object, ReadError> {
+        item.parse()
+    }
+
+    /// Lets the index remember what it is about to lose.
+    fn before(_index: &mut Index, _change: &Change<Self>) {}
+
     fn api_resource() -> ApiResource {
         let (group, version, kind) = Self::API;
         ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(group, version, kind), Self::KIND.plural())
@@ -54,6 +65,11 @@ fn name(metadata: &ObjectMeta) -> Option<String> {
 
 fn names(metadata: &ObjectMeta) -> Option<(String, String)> {
     Some((metadata.namespace.clone()?, metadata.name.clone()?))
+}
+
+/// A label or an annotation, unless it is empty.
+fn value<'a>(map: Option<&'a BTreeMap<String, String>>, key: &str) -> Option<&'a String> {
+    map?.get(key).filter(|value| !value.is_empty())
 }
 
 fn node_id(text: Option<&str>) -> Option<NodeId> {
@@ -138,27 +154,12 @@ impl Watched for VolumeFact {
             class: object.spec.storage_class_name.unwrap_or_default(),
             access_modes: object.spec.access_modes.unwrap_or_default(),
             mount_options: object.spec.mount_options.unwrap_or_default(),
+            note: object.metadata.annotations.as_ref().and_then(Note::read),
         })
     }
 
     fn table(index: &mut Index) -> &mut Table<Self> {
         &mut index.volumes
-    }
-}
-
-impl Watched for ClaimFact {
-    const KIND: Kind = Kind::Claim;
-    const API: (&'static str, &'static str, &'static str) = ("", "v1", "PersistentVolumeClaim");
-    type Object = Object<NotUsed, PhaseStatus>;
-
-    fn read(object: Self::Object, _: &str) -> Option<Self> {
-        let (namespace, name) = names(&object.metadata)?;
-        let bound = object.status.is_some_and(|status| status.phase == "Bound");
-        Some(Self { namespace, name, uid: object.metadata.uid?, bound })
-    }
-
-    fn table(index: &mut Index) -> &mut Table<Self> {
-        &mut index.claims
     }
 }
 
@@ -224,6 +225,11 @@ impl Index {
                 "VirtualMachineInstanceMigration" => record::<VmimFact>(&mut index, driver, object)?,
                 "KubeVirt" => record::<SettingsFact>(&mut index, driver, object)?,
                 "Namespace" => record::<NamespaceFact>(&mut index, driver, object)?,
+                "VirtualMachine" => record::<VmFact>(&mut index, driver, object)?,
+                "VolumeSnapshot" => record::<SnapshotFact>(&mut index, driver, object)?,
+                "VolumeSnapshotContent" => record::<ContentFact>(&mut index, driver, object)?,
+                "VirtualMachineSnapshot" => record::<VmSnapshotFact>(&mut index, driver, object)?,
+                "CronJob" => record::<ScheduleFact>(&mut index, driver, object)?,
                 other => return Err(RecordedError::Kind(other.to_owned())),
             }
         }

@@ -39,6 +39,21 @@ fn is_unused(parent: &str, key: &str) -> bool {
     }
 }
 
+/// For the objects whose labels and annotations are needed.
+pub(crate) fn is_unused_beside_metadata(parent: &str, key: &str) -> bool {
+    !matches!(parent, "labels" | "annotations") && is_unused(parent, key)
+}
+
+/// For VirtualMachines.
+pub(crate) fn is_unused_beside_template(parent: &str, key: &str) -> bool {
+    (parent, key) != ("spec", "template") && is_unused(parent, key)
+}
+
+/// For the objects that a schedule selects by their labels.
+pub(crate) fn is_unused_by_schedules(parent: &str, key: &str) -> bool {
+    parent != "labels" && is_unused_beside_template(parent, key)
+}
+
 pub(crate) type BuiltRequest = Result<axum::http::Request<Vec<u8>>, request::Error>;
 
 #[derive(Debug, thiserror::Error)]
@@ -89,18 +104,31 @@ pub(crate) struct Identity {
 
 /// The text of one object.
 pub(crate) struct Item {
-    json: Vec<u8>,
-    is_too_large: bool,
+    sent: Vec<u8>,
+    /// Without the unused fields; `None` if that is too large.
+    used: Option<Vec<u8>>,
+}
+
+fn used_part(sent: &[u8], is_unused: fn(&str, &str) -> bool) -> Option<Vec<u8>> {
+    without(sent, is_unused, MAX_USED_BYTES).filter(|used| LIMITS.check(used).is_ok())
 }
 
 impl Item {
     fn new(sent: Vec<u8>) -> Self {
-        let used = without(&sent, is_unused, MAX_USED_BYTES).filter(|used| LIMITS.check(used).is_ok());
-        Self { is_too_large: used.is_none(), json: used.unwrap_or(sent) }
+        Self { used: used_part(&sent, is_unused), sent }
     }
 
     pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<T, ReadError> {
-        if self.is_too_large { Err(ReadError::TooLarge) } else { self.parse_any_size() }
+        if self.used.is_none() { Err(ReadError::TooLarge) } else { self.parse_any_size() }
+    }
+
+    /// With more fields than [`Self::parse`], unless the object is too large with them.
+    pub(crate) fn parse_without<T: DeserializeOwned>(
+        &self,
+        is_unused: fn(&str, &str) -> bool,
+    ) -> Result<T, ReadError> {
+        let Some(used) = used_part(&self.sent, is_unused) else { return self.parse() };
+        serde_json::from_slice(&used).map_err(|error| malformed(&error.to_string()))
     }
 
     pub(crate) fn identity(&self) -> Result<Identity, ReadError> {
@@ -125,7 +153,8 @@ impl Item {
     }
 
     fn parse_any_size<T: DeserializeOwned>(&self) -> Result<T, ReadError> {
-        serde_json::from_slice(&self.json).map_err(|error| malformed(&error.to_string()))
+        serde_json::from_slice(self.used.as_ref().unwrap_or(&self.sent))
+            .map_err(|error| malformed(&error.to_string()))
     }
 }
 

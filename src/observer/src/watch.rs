@@ -20,7 +20,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::facts::{
-    ClaimFact, Key, Kind, NamespaceFact, NodeFact, PodFact, SettingsFact, VmiFact, VmimFact, VolumeFact,
+    ClaimFact, ContentFact, Key, Kind, NamespaceFact, NodeFact, PodFact, ScheduleFact, SettingsFact,
+    SnapshotFact, VmFact, VmSnapshotFact, VmiFact, VmimFact, VolumeFact,
 };
 use crate::index::{Change, Index};
 use crate::objects::Watched;
@@ -43,6 +44,8 @@ pub struct Settings {
     /// The pause after the first failure of a watch, and the shortest time between two listings or two watch requests.
     pub first_pause: Duration,
     pub longest_pause: Duration,
+    /// Where the CronJobs of the schedules are. Without it, none is watched.
+    pub schedules_namespace: Option<String>,
 }
 
 impl Settings {
@@ -52,6 +55,7 @@ impl Settings {
             driver: driver.to_owned(),
             first_pause: Duration::from_millis(500),
             longest_pause: Duration::from_secs(30),
+            schedules_namespace: None,
         }
     }
 }
@@ -105,6 +109,15 @@ impl Observer {
         spawn::<VmimFact>(client, settings, &shared, stop);
         spawn::<SettingsFact>(client, settings, &shared, stop);
         spawn::<NamespaceFact>(client, settings, &shared, stop);
+        spawn::<VmFact>(client, settings, &shared, stop);
+        spawn::<SnapshotFact>(client, settings, &shared, stop);
+        spawn::<ContentFact>(client, settings, &shared, stop);
+        spawn::<VmSnapshotFact>(client, settings, &shared, stop);
+        if settings.schedules_namespace.is_some() {
+            spawn::<ScheduleFact>(client, settings, &shared, stop);
+        } else {
+            apply::<ScheduleFact>(&shared, Change::NotInstalled(Instant::now().into_std()));
+        }
         Self { shared }
     }
 
@@ -222,7 +235,8 @@ async fn watch_once<W: Watched>(
 ) -> Ended {
     // This listing serves all requests so far.
     refreshes.borrow_and_update();
-    let collection = <W::Object as Resource>::url_path(&W::api_resource(), None);
+    let namespace = if W::KIND == Kind::Schedule { settings.schedules_namespace.as_deref() } else { None };
+    let collection = <W::Object as Resource>::url_path(&W::api_resource(), namespace);
     apply::<W>(shared, Change::ListingStarted(Instant::now().into_std()));
     let each = |item: Item| -> Result<(), ReadError> {
         match fact_of::<W>(&item, &settings.driver)? {
@@ -307,7 +321,10 @@ async fn refresh_requested<W: Watched>(refreshes: &mut watch::Receiver<u64>) {
 }
 
 fn apply<W: Watched>(shared: &Shared, change: Change<W>) {
-    shared.change(|index| W::table(index).apply(change));
+    shared.change(|index| {
+        W::before(index, &change);
+        W::table(index).apply(change)
+    });
 }
 
 fn apply_event<W: Watched>(
@@ -336,7 +353,7 @@ enum Found<W> {
 }
 
 fn fact_of<W: Watched>(item: &Item, driver: &str) -> Result<Found<W>, ReadError> {
-    match item.parse::<W::Object>() {
+    match W::parse(item) {
         Ok(object) => Ok(W::read(object, driver).map_or(Found::NotNeeded, Found::Fact)),
         // An unread PersistentVolume could be that of any volume. No tenant writes one.
         Err(ReadError::TooLarge) if W::KIND != Kind::PersistentVolume => Ok(Found::Unread),
@@ -353,9 +370,9 @@ fn reason_of<W: Watched>(error: &ReadError) -> String {
     let status = if let ReadError::Refused(status) = error { Some(status) } else { None };
     match status.filter(|status| status.code == FORBIDDEN) {
         Some(status) => format!(
-            "RBAC forbids it; allow the controller's ServiceAccount to list and watch {} in all \
-             namespaces ({})",
+            "RBAC forbids it; allow the controller's ServiceAccount to list and watch {} in {} ({})",
             W::KIND,
+            if W::KIND == Kind::Schedule { "its namespace" } else { "all namespaces" },
             status.message
         ),
         None => error.to_string(),

@@ -37,7 +37,10 @@ pub use parameters::{
 pub use pool::{ApplianceName, ClusterId, Finding, PoolId, Severity};
 pub use second_node::{SecondNode, VmFacts, VmView, VmiObservation, second_node};
 pub use snapshot::{CopySource, MAX_GROUP_VOLUMES, SnapshotContent, SnapshotId, Source};
-pub use trash::{FormerClaim, TrashLabel};
+pub use trash::{
+    DataSource, FormerClaim, RollbackMark, SCHEDULE_LABEL, SNAPSHOT_OF_ANNOTATION, SnapshotNames,
+    TrashDetails, TrashLabel, VM_IDENTITY_ANNOTATION, VM_STATE_LABEL, VmIdentity,
+};
 pub use workloads::{MigratingVm, PodRef, VmResult, Workload};
 
 /// For `skip_serializing_if`.

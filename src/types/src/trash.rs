@@ -10,6 +10,8 @@ use crate::parameters::VolumeParameters;
 
 /// The annotation of an undeleted claim with a [`VmIdentity`] as JSON. A new VM of that name gets the identity.
 pub const VM_IDENTITY_ANNOTATION: &str = "rds.csi.srvlab.io/vm-identity";
+/// The annotation of an undeleted VolumeSnapshot with the name of the claim that it was taken of.
+pub const SNAPSHOT_OF_ANNOTATION: &str = "rds.csi.srvlab.io/snapshot-of";
 /// KubeVirt's label of the claim with a VM's TPM and EFI state. Its value is the VM's name.
 pub const VM_STATE_LABEL: &str = "persistent-state-for";
 /// The label of a VolumeSnapshot or VirtualMachineSnapshot that a schedule has made. Its value is the schedule's name.
@@ -43,6 +45,17 @@ pub struct TrashLabel {
     /// Only of an entry that was a snapshot: the names of the members, by their volumes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub snapshots: BTreeMap<VolumeId, SnapshotNames>,
+    /// Only of the data that a rollback has replaced.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rollback: Option<RollbackMark>,
+}
+
+/// The same for all entries that one rollback has made.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RollbackMark {
+    pub id: String,
+    /// How many volumes it has changed.
+    pub volumes: u32,
 }
 
 /// What a snapshot is called in Kubernetes.

@@ -17,10 +17,17 @@ pub enum Kind {
     /// The KubeVirt object has the cluster's migration settings.
     KubeVirt,
     Namespace,
+    Vm,
+    Snapshot,
+    /// Only those of this driver.
+    SnapshotContent,
+    VmSnapshot,
+    /// The CronJobs of the chart's schedules.
+    Schedule,
 }
 
 impl Kind {
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 13] = [
         Self::Node,
         Self::PersistentVolume,
         Self::Claim,
@@ -29,6 +36,11 @@ impl Kind {
         Self::Vmim,
         Self::KubeVirt,
         Self::Namespace,
+        Self::Vm,
+        Self::Snapshot,
+        Self::SnapshotContent,
+        Self::VmSnapshot,
+        Self::Schedule,
     ];
 
     /// The resource name in the API.
@@ -42,6 +54,11 @@ impl Kind {
             Self::Vmim => "virtualmachineinstancemigrations",
             Self::KubeVirt => "kubevirts",
             Self::Namespace => "namespaces",
+            Self::Vm => "virtualmachines",
+            Self::Snapshot => "volumesnapshots",
+            Self::SnapshotContent => "volumesnapshotcontents",
+            Self::VmSnapshot => "virtualmachinesnapshots",
+            Self::Schedule => "cronjobs",
         }
     }
 }

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::time::SystemTime;
 
-use types::NodeId;
+use types::{NodeId, VmIdentity};
 
+use super::details::{DetailsJson, Note};
 use super::hotplug::{AttachmentPod, PodPhase, SpecVolume, VolumeStatus};
 
 /// A fact's key in its table. Queries select a range by the first name.
@@ -14,6 +16,14 @@ pub(crate) type Key = (String, String);
 pub(crate) trait Fact: fmt::Debug {
     /// Does not change while the object exists.
     fn key(&self) -> Key;
+
+    /// The namespace whose share of the memory it uses, if that is not the first name of its key.
+    fn tenant(&self) -> Option<&str> {
+        None
+    }
+
+    /// Drops what no decision needs, so that the rest fits into the memory.
+    fn reduce(&mut self) {}
 }
 
 /// A reference to a PersistentVolumeClaim.
@@ -58,11 +68,22 @@ pub(crate) struct VolumeFact {
     pub(crate) class: String,
     pub(crate) access_modes: Vec<String>,
     pub(crate) mount_options: Vec<String>,
+    pub(crate) note: Option<Note>,
 }
 
 impl Fact for VolumeFact {
     fn key(&self) -> Key {
         (self.handle.clone(), self.name.clone())
+    }
+
+    fn tenant(&self) -> Option<&str> {
+        self.claim.as_ref().map(|claim| claim.namespace.as_str())
+    }
+
+    fn reduce(&mut self) {
+        if let Some(note) = &mut self.note {
+            note.details = None;
+        }
     }
 }
 
@@ -72,9 +93,21 @@ pub(crate) struct ClaimFact {
     pub(crate) name: String,
     pub(crate) uid: String,
     pub(crate) bound: bool,
+    pub(crate) terminating: bool,
+    pub(crate) created: Option<SystemTime>,
+    /// The VM whose state it has, by KubeVirt's label.
+    pub(crate) state_of: Option<String>,
+    /// The VM that it had before it was undeleted.
+    pub(crate) former_vm: Option<Box<VmIdentity>>,
+    /// `None` for the claim of another driver.
+    pub(crate) details: Option<DetailsJson>,
 }
 
 impl Fact for ClaimFact {
+    fn reduce(&mut self) {
+        self.details = None;
+    }
+
     fn key(&self) -> Key {
         (self.namespace.clone(), self.name.clone())
     }
@@ -139,6 +172,20 @@ pub(crate) enum PodOwner {
     Launcher(String),
 }
 
+/// A VirtualMachine, which also exists while it is stopped.
+#[derive(Debug, Clone)]
+pub(crate) struct VmFact {
+    pub(crate) namespace: String,
+    pub(crate) identity: VmIdentity,
+    pub(crate) claims: Vec<String>,
+}
+
+impl Fact for VmFact {
+    fn key(&self) -> Key {
+        (self.namespace.clone(), self.identity.name.clone())
+    }
+}
+
 #[derive(Debug, Clone)]
 pub(crate) struct VmiFact {
     pub(crate) namespace: String,
@@ -146,6 +193,7 @@ pub(crate) struct VmiFact {
     pub(crate) uid: String,
     pub(crate) node: Option<NodeId>,
     pub(crate) phase: VmiPhase,
+    pub(crate) identity: VmIdentity,
     pub(crate) claims: Vec<String>,
     pub(crate) memory_bytes: Option<u64>,
     /// The size of the volumes that a migration copies to other claims.

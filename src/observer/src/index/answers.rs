@@ -101,6 +101,17 @@ impl Index {
         Answer::of(self.find_claim(volume))
     }
 
+    /// The claim for which the provisioner asks, before there is a PersistentVolume. It reads all claims, and may use old facts.
+    pub fn claim_of_new_volume(&self, volume: &VolumeId) -> Option<ClaimRef> {
+        let uid = volume.as_str().strip_prefix("pvc-")?;
+        let claim = self.claims.last_in(None).find(|claim| claim.uid == uid)?;
+        Some(ClaimRef {
+            namespace: claim.namespace.clone(),
+            name: claim.name.clone(),
+            uid: Some(claim.uid.clone()),
+        })
+    }
+
     /// The pods that use the volume's claim. Absent: none.
     pub fn users(&self, volume: &VolumeId) -> Answer<Users> {
         Answer::of(self.find_users(volume))

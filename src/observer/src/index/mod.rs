@@ -1,25 +1,35 @@
 //! Answers from the watched facts, without IO and without a clock.
 
 mod answers;
+mod details;
 mod hotplug;
 mod migration;
 mod names;
+mod recent;
+mod schedules;
 mod second_node;
+mod snapshots;
 mod table;
 mod vm_result;
 
 pub use answers::{PodSeen, Users};
+pub use details::ClaimDetails;
+use details::Remembered;
 pub use migration::{
     DEFAULT_COMPLETION_SECONDS_PER_GIB, MigrationSeen, UNLIMITED_COMPLETION_SECONDS, VmSeen,
 };
 pub use names::Names;
+use recent::Recent;
+pub use schedules::ScheduleSeen;
+pub use snapshots::DeletedSnapshot;
 use table::AnyTable;
 pub(crate) use table::{Change, Table};
 pub use table::{Health, MAX_FACTS_OF_A_KIND};
 pub use vm_result::AwaitedResult;
 
 use crate::facts::{
-    ClaimFact, Kind, NamespaceFact, NodeFact, PodFact, SettingsFact, VmiFact, VmimFact, VolumeFact,
+    ClaimFact, ContentFact, Kind, NamespaceFact, NodeFact, PodFact, ScheduleFact, SettingsFact, SnapshotFact,
+    VmFact, VmSnapshotFact, VmiFact, VmimFact, VolumeFact,
 };
 
 /// What is known of the cluster: one table for each watched kind.
@@ -33,6 +43,15 @@ pub struct Index {
     pub(crate) vmims: Table<VmimFact>,
     pub(crate) settings: Table<SettingsFact>,
     pub(crate) namespaces: Table<NamespaceFact>,
+    pub(crate) vms: Table<VmFact>,
+    pub(crate) snapshots: Table<SnapshotFact>,
+    pub(crate) contents: Table<ContentFact>,
+    pub(crate) vm_snapshots: Table<VmSnapshotFact>,
+    pub(crate) schedules: Table<ScheduleFact>,
+    /// By the UID of a claim.
+    remembered: Recent<Remembered>,
+    /// By their UIDs. Their VolumeSnapshots are deleted after them.
+    deleted_vm_snapshots: Recent<VmSnapshotFact>,
 }
 
 impl Default for Index {
@@ -53,6 +72,13 @@ impl Index {
             vmims: Table::new(Kind::Vmim),
             settings: Table::new(Kind::KubeVirt),
             namespaces: Table::new(Kind::Namespace),
+            vms: Table::new(Kind::Vm),
+            snapshots: Table::new(Kind::Snapshot),
+            contents: Table::new(Kind::SnapshotContent),
+            vm_snapshots: Table::new(Kind::VmSnapshot),
+            schedules: Table::new(Kind::Schedule),
+            remembered: Recent::new(),
+            deleted_vm_snapshots: Recent::new(),
         }
     }
 
@@ -80,6 +106,11 @@ impl Index {
             Kind::Vmim => &mut self.vmims,
             Kind::KubeVirt => &mut self.settings,
             Kind::Namespace => &mut self.namespaces,
+            Kind::Vm => &mut self.vms,
+            Kind::Snapshot => &mut self.snapshots,
+            Kind::SnapshotContent => &mut self.contents,
+            Kind::VmSnapshot => &mut self.vm_snapshots,
+            Kind::Schedule => &mut self.schedules,
         };
         table.set_health(health);
     }
@@ -99,6 +130,11 @@ impl Index {
             Kind::Vmim => &self.vmims,
             Kind::KubeVirt => &self.settings,
             Kind::Namespace => &self.namespaces,
+            Kind::Vm => &self.vms,
+            Kind::Snapshot => &self.snapshots,
+            Kind::SnapshotContent => &self.contents,
+            Kind::VmSnapshot => &self.vm_snapshots,
+            Kind::Schedule => &self.schedules,
         }
     }
 }

@@ -77,7 +77,7 @@ impl<F: Fact> Facts<F> {
         }
         let was_all_read = self.first_unread(&key.0).is_none();
         self.remove(&key);
-        if let Some(fact) = fact.filter(|fact| self.budget.admit(&key.0, fact)) {
+        if let Some(fact) = fact.and_then(|fact| self.admitted(&key, fact)) {
             self.read.insert(key, fact);
             return;
         }
@@ -87,10 +87,18 @@ impl<F: Fact> Facts<F> {
         self.unread.insert(key);
     }
 
+    fn admitted(&mut self, key: &Key, mut fact: F) -> Option<F> {
+        if self.budget.admit(fact.tenant().unwrap_or(&key.0), &fact) {
+            return Some(fact);
+        }
+        fact.reduce();
+        self.budget.admit(fact.tenant().unwrap_or(&key.0), &fact).then_some(fact)
+    }
+
     /// Returns whether there was such an object.
     fn remove(&mut self, key: &Key) -> bool {
         let Some(fact) = self.read.remove(key) else { return self.unread.remove(key) };
-        self.budget.release(&key.0, &fact);
+        self.budget.release(fact.tenant().unwrap_or(&key.0), &fact);
         true
     }
 
@@ -236,6 +244,23 @@ impl<F: Fact> Table<F> {
             | Health::Broken { .. }
             | Health::NotInstalled { .. } => Err(UnknownReason::TooOld(self.kind)),
         }
+    }
+
+    /// The last known fact of one object, for names and notes.
+    pub(super) fn last_of(&self, namespace: &str, name: &str) -> Option<&F> {
+        self.facts.read.get(&(namespace.to_owned(), name.to_owned()))
+    }
+
+    /// The last known facts with this first name, or all.
+    pub(super) fn last_in<'a>(&'a self, first: Option<&'a str>) -> impl Iterator<Item = &'a F> {
+        let from = (first.unwrap_or_default().to_owned(), String::new());
+        let facts = self.facts.read.range(from..);
+        facts.take_while(move |((of, _), _)| first.is_none_or(|first| of == first)).map(|(_, fact)| fact)
+    }
+
+    /// An error until the first listing has ended, in whichever way.
+    pub(super) fn has_started(&self) -> Result<(), UnknownReason> {
+        if self.health == Health::NotListed { Err(UnknownReason::NotListed(self.kind)) } else { Ok(()) }
     }
 
     /// The facts, if they were ever complete: for values that do not change, or that only advise. An object

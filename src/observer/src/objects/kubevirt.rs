@@ -4,14 +4,16 @@ use std::collections::BTreeMap;
 
 use kube::core::{NotUsed, Object, ObjectMeta};
 use serde::Deserialize;
+use types::VmIdentity;
 
 use super::{ClaimName, Watched, names, node_id};
 use crate::facts::hotplug::{SpecVolume, VolumePhase, VolumeStatus as HotplugStatus};
 use crate::facts::{
-    Kind, MigrationFact, MigrationPhase, PodOwner, SettingsFact, VmiFact, VmiPhase, VmimFact,
+    Kind, MigrationFact, MigrationPhase, PodOwner, SettingsFact, VmFact, VmiFact, VmiPhase, VmimFact,
 };
-use crate::index::{Index, Table};
+use crate::index::{Change, Index, Table};
 use crate::quantity;
+use crate::reader::{Item, ReadError, is_unused_beside_template};
 
 /// The VMI's name on a virt-launcher pod. An annotation, because a name may be too long for a label.
 const DOMAIN: &str = "kubevirt.io/domain";
@@ -23,6 +25,8 @@ pub(super) const ROLE: &str = "kubevirt.io";
 pub(super) const MIGRATION_JOB: &str = "kubevirt.io/migrationJobUID";
 /// A label with the VM's host name, which usually is its name. Only used if nothing else is set.
 const VM_NAME: &str = "vm.kubevirt.io/name";
+/// Of a UUID or a serial number. A longer one is not kept.
+const MAX_FIRMWARE_BYTES: usize = 256;
 
 /// The VM that the pod belongs to. The owner reference comes first, because labels and annotations may be
 /// copied from other pods.
@@ -71,6 +75,99 @@ struct UtilityVolume {
 struct Domain {
     memory: Option<GuestMemory>,
     resources: Option<Resources>,
+    firmware: Option<Firmware>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+pub(crate) struct Firmware {
+    pub(crate) uuid: Option<String>,
+    pub(crate) serial: Option<String>,
+}
+
+fn identity(name: &str, firmware: Option<&Firmware>) -> VmIdentity {
+    let Firmware { uuid, serial } = firmware.cloned().unwrap_or_default();
+    let is_usable = |value: &String| (1..=MAX_FIRMWARE_BYTES).contains(&value.len());
+    VmIdentity {
+        name: name.to_owned(),
+        firmware_uuid: uuid.filter(is_usable),
+        firmware_serial: serial.filter(is_usable),
+    }
+}
+
+/// `spec` of a VirtualMachine.
+#[derive(Debug, Clone, Default, Deserialize)]
+pub struct VmSpec {
+    template: Option<Template>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+struct Template {
+    spec: Option<TemplateSpec>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+struct TemplateSpec {
+    domain: Option<TemplateDomain>,
+    volumes: Option<Vec<VmiVolume>>,
+}
+
+/// Unlike [`Domain`] it has no quantities, which may be numbers in a manifest.
+#[derive(Debug, Clone, Deserialize)]
+struct TemplateDomain {
+    firmware: Option<Firmware>,
+}
+
+impl VmSpec {
+    fn instance(&self) -> Option<&TemplateSpec> {
+        self.template.as_ref()?.spec.as_ref()
+    }
+
+    fn volumes(&self) -> impl Iterator<Item = VmiVolume> {
+        self.instance().and_then(|spec| spec.volumes.clone()).into_iter().flatten()
+    }
+
+    pub(crate) fn has_domain(&self) -> bool {
+        self.instance().is_some_and(|spec| spec.domain.is_some())
+    }
+
+    pub(crate) fn firmware(&self) -> Option<&Firmware> {
+        self.instance()?.domain.as_ref()?.firmware.as_ref()
+    }
+
+    /// The claims that the VM writes to. It only reads that of an ephemeral disk, which other VMs may share.
+    pub fn claims(&self) -> Vec<String> {
+        self.volumes().filter(|volume| volume.ephemeral.is_none()).filter_map(VmiVolume::claim).collect()
+    }
+}
+
+impl Watched for VmFact {
+    const KIND: Kind = Kind::Vm;
+    const API: (&'static str, &'static str, &'static str) = ("kubevirt.io", "v1", "VirtualMachine");
+    const MAY_BE_ABSENT: bool = true;
+    type Object = Object<VmSpec, NotUsed>;
+
+    fn read(object: Self::Object, _: &str) -> Option<Self> {
+        let (namespace, name) = names(&object.metadata)?;
+        Some(Self {
+            namespace,
+            identity: identity(&name, object.spec.firmware()),
+            claims: object.spec.claims(),
+        })
+    }
+
+    fn table(index: &mut Index) -> &mut Table<Self> {
+        &mut index.vms
+    }
+
+    fn parse(item: &Item) -> Result<Self::Object, ReadError> {
+        item.parse_without(is_unused_beside_template)
+    }
+
+    fn before(index: &mut Index, change: &Change<Self>) {
+        if let Change::Deleted(key) = change {
+            index.remember_vm(key);
+        }
+    }
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -337,6 +434,7 @@ impl Watched for VmiFact {
         claims.sort_unstable();
         claims.dedup();
         Some(Self {
+            identity: identity(&name, object.spec.domain.firmware.as_ref()),
             namespace,
             name,
             uid: object.metadata.uid?,
@@ -358,6 +456,12 @@ impl Watched for VmiFact {
 
     fn table(index: &mut Index) -> &mut Table<Self> {
         &mut index.vmis
+    }
+
+    fn before(index: &mut Index, change: &Change<Self>) {
+        if let Change::Deleted(key) = change {
+            index.remember_vm(key);
+        }
     }
 }
 

@@ -8,11 +8,11 @@ use kube::core::{NotUsed, Object, ObjectMeta};
 use serde::Deserialize;
 
 use super::kubevirt::{MIGRATION_JOB, ROLE, owner};
-use super::{ClaimName, Watched, names, node_id};
+use super::{ClaimName, Watched, names, node_id, value};
 use crate::facts::hotplug::{AttachmentPod, PodPhase};
 use crate::facts::{HotplugFact, Kind, PodFact, PodOwner};
 use crate::hotplug::NewContainer;
-use crate::index::{Index, Table};
+use crate::index::{Change, Index, Table};
 
 /// The value of the label [`ROLE`] of an attachment pod.
 pub(crate) const HOTPLUG_DISK: &str = "hotplug-disk";
@@ -126,10 +126,6 @@ impl PodStatus {
     }
 }
 
-fn value<'a>(map: Option<&'a BTreeMap<String, String>>, key: &str) -> Option<&'a String> {
-    map?.get(key).filter(|value| !value.is_empty())
-}
-
 pub(crate) fn is_attachment_pod(metadata: &ObjectMeta) -> bool {
     value(metadata.labels.as_ref(), ROLE).is_some_and(|role| role == HOTPLUG_DISK)
 }
@@ -213,5 +209,11 @@ impl Watched for PodFact {
 
     fn table(index: &mut Index) -> &mut Table<Self> {
         &mut index.pods
+    }
+
+    fn before(index: &mut Index, change: &Change<Self>) {
+        if let Change::Deleted(key) = change {
+            index.remember_vm_of_pod(key);
+        }
     }
 }

@@ -1,6 +1,8 @@
 //! The admission webhook for KubeVirt's attachment pods: HTTP and AdmissionReview around
 //! [`decide`](crate::hotplug::decide) and [`mutate`](crate::hotplug::mutate).
 //!
+//! `vm_identity` answers for new VirtualMachines.
+//!
 //! API servers present no client certificate, so the webhook cannot tell who sends a request. Therefore it
 //! decides only about pods that its watches show, and from what they show. It allows any other request,
 //! without side effects.
@@ -13,6 +15,7 @@ mod body;
 mod holds;
 mod namespace_check;
 mod review;
+mod vm_identity;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -40,7 +43,7 @@ pub use body::MAX_REVIEW_BYTES;
 use body::{Bodies, Body};
 pub use holds::Hold;
 use holds::RememberedHolds;
-use review::AdmissionResponse;
+use review::{AdmissionResponse, Reviewed};
 
 /// Below the webhook timeout of 2 s, after which the API server continues without an answer.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -49,6 +52,8 @@ pub const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_500);
 pub const DELETE_PATH: &str = "/hotplug/delete";
 /// For new attachment pods.
 pub const CREATE_PATH: &str = "/hotplug/create";
+/// For new VirtualMachines.
+pub const VM_PATH: &str = "/vm/create";
 
 /// For tests/fuzz: the UID of an AdmissionReview, if the webhook accepts it.
 pub fn uid_of_review(body: Vec<u8>) -> Option<String> {
@@ -166,6 +171,7 @@ impl Webhook {
         let router = Router::new()
             .route(DELETE_PATH, post(delete))
             .route(CREATE_PATH, post(create))
+            .route(VM_PATH, post(create_vm))
             .with_state(self.clone());
         let namespace_check =
             namespace_check::run(&self.shared.observer, &self.shared.settings.kubevirt_namespace);
@@ -190,37 +196,43 @@ impl Shared {
 }
 
 async fn delete(State(webhook): State<Webhook>, request: Request) -> Response {
-    webhook.respond(request, async |shared, review| Ok(shared.admit_deletion(review).await)).await
+    webhook
+        .respond(request, async |shared, review: review::Request| Ok(shared.admit_deletion(review).await))
+        .await
 }
 
 async fn create(State(webhook): State<Webhook>, request: Request) -> Response {
-    webhook.respond(request, async |shared, review| shared.admit_creation(review)).await
+    webhook.respond(request, async |shared, review: review::Request| shared.admit_creation(review)).await
+}
+
+async fn create_vm(State(webhook): State<Webhook>, request: Request) -> Response {
+    webhook.respond(request, async |shared, review: vm_identity::Request| shared.admit_vm(review)).await
 }
 
 impl Webhook {
     /// Parses the request and answers it with `admit`, within [`RESPONSE_TIMEOUT`].
-    async fn respond(
+    async fn respond<R: Reviewed>(
         &self,
         request: Request,
-        admit: impl AsyncFnOnce(&Shared, review::Request) -> Result<AdmissionResponse, serde_json::Error>,
+        admit: impl AsyncFnOnce(&Shared, R) -> Result<AdmissionResponse, serde_json::Error>,
     ) -> Response {
         let responding = async {
             let Body { bytes, permit: _permit } = match self.shared.bodies.read(request).await {
                 Ok(body) => body,
                 Err(refusal) => return refusal.into_response(),
             };
-            let review = match review::Request::parse(bytes) {
+            let review = match R::parse(bytes) {
                 Ok(review) => review,
                 Err(error) => {
                     return (StatusCode::BAD_REQUEST, format!("{}\n", truncate(error.to_string())))
                         .into_response();
                 }
             };
-            let uid = review.uid.clone();
+            let uid = review.uid().to_owned();
             let response = admit(&self.shared, review).await.unwrap_or_else(|error| {
-                warn!(%error, "cannot encode the patch for an attachment pod");
+                warn!(%error, "cannot encode the patch for a new object");
                 let warning =
-                    format!("rds-csi cannot encode its patch, and does not change the pod: {error}");
+                    format!("rds-csi cannot encode its patch, and does not change the object: {error}");
                 AdmissionResponse::allowed_with_warning(uid, warning)
             });
             json(&response)

@@ -1,11 +1,11 @@
 //! AdmissionReview v1. Fields that are not listed here are ignored.
 
 use k8s_openapi::ByteString;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use text::json::Limits;
 use thiserror::Error;
 
-use crate::hotplug::PatchOperation;
 use crate::objects::pod::Pod;
 use crate::objects::pod::reviewed::{self, check_name};
 
@@ -18,7 +18,7 @@ const LIMITS: Limits = Limits { values: 1 << 15, string_bytes: 512 << 10 };
 
 #[derive(Debug, Error)]
 pub(super) enum ReviewError {
-    #[error("the body is not an AdmissionReview of pods: {0}")]
+    #[error("the body is not an AdmissionReview of the expected kind of object: {0}")]
     Form(#[from] serde_json::Error),
     #[error("the body is a {kind} of {api_version}; only {KIND} of {API_VERSION} is supported")]
     Version { kind: String, api_version: String },
@@ -32,10 +32,10 @@ pub(super) enum ReviewError {
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct AdmissionReview {
+struct AdmissionReview<R> {
     api_version: String,
     kind: String,
-    request: Option<Request>,
+    request: Option<R>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -69,19 +69,35 @@ pub(super) struct UserInfo {
     pub(super) username: String,
 }
 
-impl Request {
-    pub(super) fn parse(body: Vec<u8>) -> Result<Self, ReviewError> {
+/// The `request` of an AdmissionReview.
+pub(super) trait Reviewed: DeserializeOwned {
+    fn uid(&self) -> &str;
+    fn namespace(&self) -> &str;
+
+    fn parse(body: Vec<u8>) -> Result<Self, ReviewError> {
         LIMITS.check(&body).map_err(|why| ReviewError::TooLarge(format!("the body {why}")))?;
-        let AdmissionReview { api_version, kind, request } = serde_json::from_slice(&body)?;
+        let AdmissionReview::<Self> { api_version, kind, request } = serde_json::from_slice(&body)?;
         if api_version != API_VERSION || kind != KIND {
             return Err(ReviewError::Version { kind, api_version });
         }
         let request = request.ok_or(ReviewError::NoRequest)?;
-        check_name("request.uid", &request.uid).map_err(ReviewError::TooLarge)?;
-        check_name("request.namespace", &request.namespace).map_err(ReviewError::TooLarge)?;
-        if request.uid.is_empty() { Err(ReviewError::NoUid) } else { Ok(request) }
+        check_name("request.uid", request.uid()).map_err(ReviewError::TooLarge)?;
+        check_name("request.namespace", request.namespace()).map_err(ReviewError::TooLarge)?;
+        if request.uid().is_empty() { Err(ReviewError::NoUid) } else { Ok(request) }
+    }
+}
+
+impl Reviewed for Request {
+    fn uid(&self) -> &str {
+        &self.uid
     }
 
+    fn namespace(&self) -> &str {
+        &self.namespace
+    }
+}
+
+impl Request {
     /// Whether this is the given operation on a pod, not on one of its subresources.
     pub(super) fn is(&self, operation: &str) -> bool {
         let subresource = self.sub_resource.as_deref().unwrap_or_default();
@@ -154,7 +170,7 @@ impl AdmissionResponse {
     }
 
     /// Allowed with changes.
-    pub(super) fn patched(uid: String, patch: &[PatchOperation]) -> Result<Self, serde_json::Error> {
+    pub(super) fn patched(uid: String, patch: &[impl Serialize]) -> Result<Self, serde_json::Error> {
         let mut review = Self::new(uid, true);
         review.response.patch_type = Some("JSONPatch");
         // Base64 in JSON.
