@@ -6,7 +6,8 @@
 //!
 //! A child reports `violation: <invariant>: <text>`; the first such line counts as the finding. A line
 //! `found: <text>` reports the effort, such as the number of seeds. Runs with real processes inject the faults
-//! that expose the bug, all of which occur in ordinary runs, too. The command fails if a bug is not found.
+//! that expose the bug, all of which occur in ordinary runs, too. So does the first search of the simulator for
+//! a bug that few seeds expose. The command fails if a bug is not found.
 
 use std::fmt;
 use std::process::{ExitCode, Stdio};
@@ -24,6 +25,8 @@ use tokio::sync::mpsc;
 const SIM_GRACE: Duration = Duration::from_secs(60);
 /// Time limit for each seed of the last search, which only ends a simulator that hangs.
 const SEED_LIMIT_S: u64 = 10;
+/// Seeds of the search with only some features and faults.
+const FOCUSED_SEEDS: u64 = 100;
 /// Extra time for a run with real processes. Each phase of a run has its own limit, and few runs need them
 /// all.
 const PROCESSES_GRACE: Duration = Duration::from_secs(420);
@@ -110,6 +113,25 @@ fn faults(bug: Bug) -> &'static [&'static str] {
         | Bug::OwnerIgnored => &[],
     }
 }
+
+/// The features and faults of the simulator's first search, for a bug that few ordinary seeds expose.
+fn focus(bug: Bug) -> Option<&'static str> {
+    match bug {
+        // The server has to list its connections, and then be slow to confirm the cut.
+        Bug::PodDeletedBeforeCut => Some(
+            "--feature dead-nodes --fault node-frozen --fault appliance-hangs --fault appliance-hangs \
+             --fault appliance-hangs --fault watch-stuck --fault message-twice",
+        ),
+        // A backup has to catch the creation of a volume that a VM still has when the ledger is lost.
+        Bug::UndoAfterRestore => Some("--feature restored-ledger --fault message-twice"),
+        // The trash has to grow large in a pool whose volumes leave room.
+        Bug::TrashIsNotFree => Some("--feature trash --feature preallocation --fault message-twice"),
+        _ => None,
+    }
+}
+
+/// The bugs in code for which the simulator has a model: sled's log, and the scripts for RouterOS.
+const OF_PROCESSES: [Bug; 3] = [Bug::NoFsync, Bug::VoteNotPersisted, Bug::NoFence];
 
 /// The bugs that show only with a Linux server.
 const OF_LINUX: [Bug; 11] = [
@@ -262,12 +284,19 @@ fn appliance(bug: Bug) -> &'static str {
 fn searches(bug: Bug, arguments: &Arguments) -> Vec<Search> {
     let &Arguments { seeds, sim_seconds, run_seconds, rounds, .. } = arguments;
     let words = |line: &str| Vec::from_iter(line.split(' ').map(str::to_owned));
-    let sim = format!("sim --appliance {} --bug {} --seeds {seeds}", appliance(bug), bug.name());
+    let with_seeds =
+        |seeds| format!("sim --appliance {} --bug {} --seeds {seeds}", appliance(bug), bug.name());
+    let sim = with_seeds(seeds);
     let simulation = |line: &str, seconds: u64| {
         let limit = Duration::from_secs(seconds).saturating_add(SIM_GRACE);
-        (sim_seconds > 0).then(|| Search { by: Finder::Simulator, round: 1, arguments: words(line), limit })
+        let is_possible = sim_seconds > 0 && !OF_PROCESSES.contains(&bug);
+        is_possible.then(|| Search { by: Finder::Simulator, round: 1, arguments: words(line), limit })
     };
     let mut searches = Vec::new();
+    if let Some(focus) = focus(bug) {
+        let seeds = seeds.min(FOCUSED_SEEDS);
+        searches.extend(simulation(&format!("{} {focus}", with_seeds(seeds)), seeds * SEED_LIMIT_S));
+    }
     if run_seconds > 0 && !faults(bug).is_empty() {
         searches.extend(simulation(&format!("{sim} --minutes {}", sim_seconds.div_ceil(60)), sim_seconds));
         // The bug may prevent the number of leader kills that a run normally requires.
@@ -398,9 +427,24 @@ mod tests {
     fn the_last_search_for_each_bug_tries_all_seeds() {
         let arguments =
             Arguments { only: Vec::new(), seeds: 77, sim_seconds: 60, run_seconds: 60, rounds: 3 };
-        for bug in BUGS {
+        for bug in BUGS.iter().filter(|bug| !OF_PROCESSES.contains(bug)) {
             let last = searches(*bug, &arguments).pop().unwrap().arguments.join(" ");
             assert!(last.contains("--seeds 77") && !last.contains("--minutes"), "{last}");
+        }
+    }
+
+    #[test]
+    fn each_bug_has_a_search_and_the_simulator_accepts_its_arguments() {
+        use clap::Args;
+        let arguments =
+            Arguments { only: Vec::new(), seeds: 77, sim_seconds: 60, run_seconds: 60, rounds: 3 };
+        for bug in BUGS {
+            let searches = searches(*bug, &arguments);
+            assert!(!searches.is_empty(), "{}", bug.name());
+            for search in searches.iter().filter(|search| search.by == Finder::Simulator) {
+                let sim = simulator::SimArguments::augment_args(clap::Command::new("sim"));
+                sim.try_get_matches_from(&search.arguments).unwrap();
+            }
         }
     }
 

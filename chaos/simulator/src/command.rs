@@ -14,8 +14,9 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::appliance::ApplianceKind;
 use super::recorder::{self, Violation};
-use super::run::{Seed, SeedResult, run_seed};
+use super::run::{Flaw, Seed, SeedResult, run_focused};
 use super::runtime::wall_now_ms;
+use crate::focus::Focus;
 use crate::recorder::statistics::Statistics;
 
 const DEFAULT_SEEDS: u64 = 100;
@@ -35,6 +36,8 @@ pub struct SimArguments {
     /// First seed; the others follow it [default: random]
     #[arg(long)]
     first: Option<u64>,
+    #[command(flatten)]
+    focus: Focus,
     /// Stop after this time, in minutes
     #[arg(long)]
     minutes: Option<u64>,
@@ -100,6 +103,7 @@ struct Run<'a> {
 impl SimArguments {
     /// Fails if an invariant is violated, or if the run covers too little.
     pub fn run(&self) -> Result<()> {
+        self.focus.check(self.appliance_at(0))?;
         plant(self.bug.as_deref())?;
         if self.follow {
             recorder::print_events();
@@ -181,7 +185,7 @@ impl Run<'_> {
         while let Some(seed) = self.seed(self.next.fetch_add(1, Ordering::Relaxed)) {
             let (started, cpu_before) = (Instant::now(), thread_cpu());
             let result = catch_unwind(AssertUnwindSafe(|| {
-                let result = run_seed(seed);
+                let result = run_focused(seed, Flaw::None, &self.arguments.focus);
                 let checked = check(&result);
                 (result, checked)
             }));
@@ -226,8 +230,9 @@ impl Run<'_> {
 
     fn fail(&self, totals: &mut Statistics, Seed { appliance, number }: Seed, violations: &[Violation]) {
         totals.violations += 1;
+        let focus = &self.arguments.focus;
         println!(
-            "failing seed {number}: chaos sim --appliance {appliance} --first {number} --seeds 1 --story"
+            "failing seed {number}: chaos sim --appliance {appliance}{focus} --first {number} --seeds 1 --story"
         );
         println!("found: after {} seeds, with {appliance} {number}", totals.seeds);
         violations.iter().for_each(|found| println!("violation: {}: {}", found.invariant, found.what));
@@ -292,7 +297,7 @@ impl Run<'_> {
             bail!("no seed was run");
         }
         let never = totals.uncovered();
-        if !never.is_empty() {
+        if !never.is_empty() && self.arguments.focus.is_empty() {
             bail!("never occurred, or never during a migration: {}", never.join(", "));
         }
         Ok(())

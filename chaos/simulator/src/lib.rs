@@ -9,6 +9,7 @@
 mod appliance;
 mod clients;
 mod command;
+mod focus;
 pub mod kubernetes;
 mod nemesis;
 mod network;

@@ -16,6 +16,8 @@ use super::recorder::Violation;
 use super::runtime::{SimInstant, Simulation, now_micros, random, sleep_ms, spawn};
 use super::world::{RunPhase, World, in_process, spawn_world};
 use crate::clients::vms::{Client, read_of};
+use crate::focus::Focus;
+use crate::nemesis::faults::Kind;
 use crate::recorder::features::{Feature, Features};
 use crate::recorder::lost_ledger::LostLedger;
 use crate::recorder::story;
@@ -88,15 +90,23 @@ pub fn run_seed(seed: Seed) -> SeedResult {
 
 #[must_use]
 pub fn run_seed_with(seed: Seed, flaw: Flaw) -> SeedResult {
+    run_focused(seed, flaw, &Focus::default())
+}
+
+pub(crate) fn run_focused(seed: Seed, flaw: Flaw, focus: &Focus) -> SeedResult {
     let simulation = Simulation::new(seed.number);
     let nodes = random(|rng| rng.between(NODES.0, NODES.1));
-    let world =
-        World::new(usize::try_from(nodes).unwrap_or(1), seed.appliance, Features::draw(seed.appliance));
+    let features = if focus.features.is_empty() {
+        Features::draw(seed.appliance)
+    } else {
+        Features::of(seed.appliance, focus.features.iter().copied())
+    };
+    let world = World::new(usize::try_from(nodes).unwrap_or(1), seed.appliance, features);
     story::follow(&world);
     for host in &world.hosts {
         host.disk().flaw = flaw;
     }
-    let ended = simulation.run(run(world.clone()));
+    let ended = simulation.run(run(world.clone(), focus.faults.clone()));
     if ended.is_err() {
         world.records().add_violation("stuck", "no task is ready and no timer is set".to_owned());
     }
@@ -124,7 +134,7 @@ pub fn run_seed_with(seed: Seed, flaw: Flaw) -> SeedResult {
     }
 }
 
-async fn run(world: Arc<World>) {
+async fn run(world: Arc<World>, only_faults: Vec<Kind>) {
     world.log_event(|| format!("features: {}", world.features.describe()));
     world.records().history.watched = world.servers().collect();
     world.servers().for_each(|on| spawn_world(world.clone().supervise_server(on)));
@@ -142,7 +152,7 @@ async fn run(world: Arc<World>) {
     spawn_world(world.clone().run_io());
     let chaos_ms = random(|rng| rng.between(CHAOS_SECONDS.0, CHAOS_SECONDS.1)) * 1_000;
     let busy = start_people(&world, chaos_ms);
-    spawn_world(Nemesis::new(world.clone()).run());
+    spawn_world(Nemesis::new(world.clone(), only_faults).run());
     sleep_ms(chaos_ms).await;
     world.set_phase(RunPhase::Healing);
     heal_all(&world);

@@ -171,6 +171,13 @@ pub(crate) const KINDS: &[(Kind, &str)] = &[
 ];
 
 impl Kind {
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        let found = KINDS.iter().find(|(_, name)| *name == text).map(|(kind, _)| *kind);
+        found.ok_or_else(|| {
+            format!("the faults are {}", Vec::from_iter(KINDS.iter().map(|(_, name)| *name)).join(", "))
+        })
+    }
+
     pub(crate) fn needs_linux(self) -> bool {
         matches!(
             self,

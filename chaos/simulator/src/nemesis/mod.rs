@@ -91,8 +91,8 @@ pub(crate) struct Nemesis {
 }
 
 impl Nemesis {
-    /// Chooses the kinds of faults.
-    pub(crate) fn new(world: Arc<World>) -> Self {
+    /// Chooses the kinds of faults, unless `only` has some.
+    pub(crate) fn new(world: Arc<World>, only: Vec<Kind>) -> Self {
         let mut rng = random(SimRng::fork);
         let spares_replicas = rng.per_mille(SPARES_REPLICAS_PER_MILLE);
         let possible = || {
@@ -102,7 +102,9 @@ impl Nemesis {
             kinds.filter(|kind| !(spares_replicas && affects_replicas(*kind)))
         };
         let mut kinds: Vec<Kind> = possible().filter(|_| rng.per_mille(KINDS_PER_MILLE)).collect();
-        if kinds.is_empty() {
+        if !only.is_empty() {
+            kinds = only;
+        } else if kinds.is_empty() {
             kinds = possible().collect();
         }
         kinds.extend(world.features.has(Feature::RestoredPool).then_some(ROLLBACK));

@@ -68,7 +68,18 @@ impl Feature {
         FEATURES[self as usize].1
     }
 
-    fn is_possible_with(self, kind: ApplianceKind) -> bool {
+    /// Its name on the command line.
+    pub(crate) fn argument(self) -> String {
+        self.name().replace(' ', "-")
+    }
+
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        let all = FEATURES.map(|(feature, ..)| feature);
+        let found = all.into_iter().find(|feature| feature.argument() == text);
+        found.ok_or_else(|| format!("the features are {}", all.map(Self::argument).join(", ")))
+    }
+
+    pub(crate) fn is_possible_with(self, kind: ApplianceKind) -> bool {
         match self {
             _ if kind == ApplianceKind::Pair => {
                 matches!(self, Self::RestoredLedger | Self::RebuiltLedger | Self::MixedVersions)
@@ -99,8 +110,12 @@ impl Features {
         let drawn = FEATURES.iter().filter(|(feature, _, per_mille)| {
             feature.is_possible_with(kind) && random(|rng| rng.per_mille(*per_mille))
         });
+        Self::of(kind, drawn.map(|(feature, ..)| *feature))
+    }
+
+    pub(crate) fn of(kind: ApplianceKind, features: impl IntoIterator<Item = Feature>) -> Self {
         let certain = (kind == ApplianceKind::Pair).then_some(Feature::Pair);
-        Self { drawn: drawn.map(|(feature, ..)| *feature).chain(certain).collect(), ..Self::default() }
+        Self { drawn: features.into_iter().chain(certain).collect(), ..Self::default() }
     }
 
     pub(crate) fn has(&self, feature: Feature) -> bool {
