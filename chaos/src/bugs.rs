@@ -6,8 +6,8 @@
 //!
 //! A child reports `violation: <invariant>: <text>`; the first such line counts as the finding. A line
 //! `found: <text>` reports the effort, such as the number of seeds. Runs with real processes inject the faults
-//! that expose the bug, all of which occur in ordinary runs, too. So does the first search of the simulator for
-//! a bug that few seeds expose. The command fails if a bug is not found.
+//! that expose the bug, all of which occur in ordinary runs, too. For a bug that few seeds expose, the simulator
+//! first plays a story, or seeds with only some features and faults. The command fails if a bug is not found.
 
 use std::fmt;
 use std::process::{ExitCode, Stdio};
@@ -46,8 +46,8 @@ const VIOLATION: &str = "violation: ";
 const UNFINISHED: &str = "I9: the run has no final read";
 /// Prefix of a line that reports the effort.
 const FOUND: &str = "found: ";
-/// Prefix of a line that has the command to repeat a seed.
-const FAILING_SEED: &str = "failing seed ";
+/// Prefix of a line that has the command to repeat a seed or a story.
+const FAILING: &str = "failing ";
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -114,7 +114,7 @@ fn faults(bug: Bug) -> &'static [&'static str] {
     }
 }
 
-/// The features and faults of the simulator's first search, for a bug that few ordinary seeds expose.
+/// The features and faults of the first seeds, for a bug that few ordinary seeds expose.
 fn focus(bug: Bug) -> Option<&'static str> {
     match bug {
         // The server has to list its connections, and then be slow to confirm the cut.
@@ -199,7 +199,7 @@ impl ChildOutput {
         } else if let Some(after) = line.strip_prefix(FOUND) {
             self.after.get_or_insert_with(|| after.to_owned());
         } else if let Some((_, arguments)) =
-            line.strip_prefix(FAILING_SEED).and_then(|rest| rest.split_once(": chaos "))
+            line.strip_prefix(FAILING).and_then(|rest| rest.split_once(": chaos "))
         {
             self.repetition.get_or_insert_with(|| arguments.to_owned());
         }
@@ -293,6 +293,9 @@ fn searches(bug: Bug, arguments: &Arguments) -> Vec<Search> {
         is_possible.then(|| Search { by: Finder::Simulator, round: 1, arguments: words(line), limit })
     };
     let mut searches = Vec::new();
+    if simulator::exposures::bugs().any(|exposed| exposed == bug) {
+        searches.extend(simulation(&format!("sim --bug {0} --story-of {0}", bug.name()), SEED_LIMIT_S));
+    }
     if let Some(focus) = focus(bug) {
         let seeds = seeds.min(FOCUSED_SEEDS);
         searches.extend(simulation(&format!("{} {focus}", with_seeds(seeds)), seeds * SEED_LIMIT_S));

@@ -16,6 +16,7 @@ use super::appliance::ApplianceKind;
 use super::recorder::{self, Violation};
 use super::run::{Flaw, Seed, SeedResult, run_focused};
 use super::runtime::wall_now_ms;
+use crate::exposures;
 use crate::focus::Focus;
 use crate::recorder::statistics::Statistics;
 
@@ -62,6 +63,9 @@ pub struct SimArguments {
     /// Plant this bug; requires a program that was built with planted bugs
     #[arg(long)]
     bug: Option<String>,
+    /// In place of seeds, play the story that would expose the planted bug with this name
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["appliance", "seeds", "first"])]
+    story_of: Option<String>,
 }
 
 /// The violations of a seed, and the number of volumes for which linearizability is undecided.
@@ -108,6 +112,9 @@ impl SimArguments {
         if self.follow {
             recorder::print_events();
         }
+        if let Some(name) = &self.story_of {
+            return play_story(name);
+        }
         let limit = if self.minutes.is_some() || self.hours.is_some() { u64::MAX } else { DEFAULT_SEEDS };
         let count = self.seeds.unwrap_or(limit);
         let first = self.first.unwrap_or_else(|| u64::from(rand::rng().random::<u32>()) << 16);
@@ -137,6 +144,21 @@ impl SimArguments {
         let in_turn = kinds[usize::try_from(position % kinds.len() as u64).unwrap_or(0)];
         self.appliance.unwrap_or(if self.first.is_some() { ApplianceKind::RouterOs } else { in_turn })
     }
+}
+
+fn play_story(name: &str) -> Result<()> {
+    let violations = exposures::play(name).with_context(|| {
+        let names = Vec::from_iter(exposures::bugs().map(planted::Bug::name));
+        format!("--story-of {name}: only these have a story: {}", names.join(", "))
+    })?;
+    if violations.is_empty() {
+        println!("the story violates no invariant");
+        return Ok(());
+    }
+    println!("failing story {name}: chaos sim --story-of {name}");
+    println!("found: by its story");
+    violations.iter().for_each(|found| println!("violation: {}: {}", found.invariant, found.what));
+    bail!("the story violates an invariant")
 }
 
 /// CPU time of this thread.

@@ -11,7 +11,7 @@ use crate::recorder::features::Feature;
 
 /// An empty list leaves the choice to the seed.
 #[derive(Debug, Clone, Default, Args)]
-pub struct Focus {
+pub(crate) struct Focus {
     /// Give each seed only this feature; can be repeated
     #[arg(long = "feature", value_name = "NAME", requires = "appliance", value_parser = Feature::parse)]
     pub(crate) features: Vec<Feature>,

@@ -9,6 +9,7 @@
 mod appliance;
 mod clients;
 mod command;
+pub mod exposures;
 mod focus;
 pub mod kubernetes;
 mod nemesis;

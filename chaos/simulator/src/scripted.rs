@@ -15,6 +15,7 @@ use crate::appliance::ApplianceKind;
 use crate::clients::operator::deadline;
 use crate::clients::vms::{Client, Volume};
 use crate::network::{CallFailure, Endpoint, STUCK_MS};
+use crate::recorder::Violation;
 use crate::recorder::features::Features;
 use crate::recorder::lost_ledger::LostLedger;
 use crate::replica::Replica;
@@ -25,12 +26,19 @@ use crate::world::{REPLICAS, World, in_process, spawn_world};
 const STORY_LIMIT: Duration = Duration::from_secs(90);
 const POLL: Duration = Duration::from_millis(20);
 /// Shorter than any round trip, so that no uncommitted entry is missed.
-const FAST_POLL: Duration = Duration::from_micros(200);
-const NODE: usize = 0;
-const SERVER: usize = 0;
+pub(crate) const FAST_POLL: Duration = Duration::from_micros(200);
+pub(crate) const NODE: usize = 0;
+pub(crate) const SERVER: usize = 0;
+
+fn play<F: Future<Output = ()> + Send + 'static>(kind: ApplianceKind, story: impl FnOnce(Arc<World>) -> F) {
+    assert_eq!(violations_of(kind, story), []);
+}
 
 /// Plays a story in a world with one node, in which nothing runs yet.
-fn play<F: Future<Output = ()> + Send + 'static>(kind: ApplianceKind, story: impl FnOnce(Arc<World>) -> F) {
+pub(crate) fn violations_of<F: Future<Output = ()> + Send + 'static>(
+    kind: ApplianceKind,
+    story: impl FnOnce(Arc<World>) -> F,
+) -> Vec<Violation> {
     let simulation = Simulation::new(1);
     let world = World::new(1, kind, Features::default());
     crate::recorder::story::follow(&world);
@@ -39,17 +47,17 @@ fn play<F: Future<Output = ()> + Send + 'static>(kind: ApplianceKind, story: imp
     drop(simulation);
     let mut records = world.records();
     assert!(matches!(ended, Ok(Some(()))), "the story has not ended:\n{}", records.events().join("\n"));
-    assert_eq!(records.violations, []);
+    std::mem::take(&mut records.violations)
 }
 
-async fn until(world: &World, what: &str, poll: Duration, is_reached: impl Fn() -> bool) {
+pub(crate) async fn until(world: &World, what: &str, poll: Duration, is_reached: impl Fn() -> bool) {
     world.log_event(|| format!("the story waits until {what}"));
     while !is_reached() {
         sleep(poll).await;
     }
 }
 
-fn leader(world: &World) -> Arc<Replica> {
+pub(crate) fn leader(world: &World) -> Arc<Replica> {
     world.leader().and_then(|host| world.replica(host)).expect("there is a leader")
 }
 
@@ -59,12 +67,16 @@ async fn start_cluster(world: &Arc<World>) {
     until(world, "the cluster is complete", POLL, || world.can_lose_replica()).await;
 }
 
-async fn start_with_volume(world: &Arc<World>) -> (Client, Volume) {
+pub(crate) async fn start_with_node(world: &Arc<World>) {
     start_cluster(world).await;
     world.nodes[NODE].power_on();
     spawn_world(world.clone().supervise_plugin(NODE));
     let is_registered = || leader(world).read_local(|state| !state.nodes().is_empty());
     until(world, "the node is registered", POLL, is_registered).await;
+}
+
+async fn start_with_volume(world: &Arc<World>) -> (Client, Volume) {
+    start_with_node(world).await;
     let mut client = Client::new(world.clone(), 0);
     let volume = client.next_volume().expect("the ID is valid");
     assert!(client.create(&volume).await);

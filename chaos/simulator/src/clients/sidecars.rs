@@ -28,6 +28,8 @@ use crate::world::{World, spawn_world};
 pub(crate) const DEADLINE: Duration = Duration::from_secs(10);
 /// The shortest migration timeout that is allowed, so that migrations become overdue soon.
 const MIGRATION_TIMEOUT_SECONDS: u32 = 30;
+/// So that some entries of the trash expire during a run.
+const SHORT_TRASH_SECONDS: u32 = 60;
 
 /// The StorageClasses of a run with several appliances. A volume's name decides, so a retry has the same one. The first
 /// one needs a list of appliances that does not change.
@@ -43,16 +45,23 @@ pub(crate) struct Claim {
     pub(crate) is_read_only: bool,
     /// The number of the only appliance that its class has.
     pub(crate) pool: Option<usize>,
+    /// Of its class, if that has only Linux servers.
+    pub(crate) trash_seconds: Option<u32>,
+}
+
+fn draw_of(name: &str) -> usize {
+    name.bytes().map(usize::from).sum()
 }
 
 impl Claim {
     pub(crate) fn new(name: String, size_bytes: u64, shared: bool) -> Self {
-        Self { name, size_bytes, shared, source: None, is_read_only: false, pool: None }
+        let trash_seconds = draw_of(&name).is_multiple_of(3).then_some(SHORT_TRASH_SECONDS);
+        Self { name, size_bytes, shared, source: None, is_read_only: false, pool: None, trash_seconds }
     }
 
     /// The parameters of its StorageClass.
     fn class(&self, world: &World) -> Context {
-        let draw = self.name.bytes().map(usize::from).sum::<usize>();
+        let draw = draw_of(&self.name);
         let skipped = usize::from(world.features.has(Feature::ListOfAppliances));
         let pools = match self.pool {
             Some(on) => ("pools", world.appliances[on].name.as_str()),
@@ -66,8 +75,9 @@ impl Claim {
         {
             parameters.push(("preallocated", "true"));
         }
-        if has_only_linux && draw % 3 == 0 {
-            parameters.push(("trashSeconds", "60"));
+        let trash_seconds = self.trash_seconds.map(|seconds| seconds.to_string());
+        if has_only_linux && let Some(seconds) = &trash_seconds {
+            parameters.push(("trashSeconds", seconds));
         }
         context(&parameters)
     }

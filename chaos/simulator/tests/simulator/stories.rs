@@ -18,3 +18,10 @@ stories! {
     the_attacher_repeats_a_publish_that_a_backup_has_caught,
     a_copy_that_is_completed_after_the_loss_of_the_ledger_is_no_orphan_of_the_next_one,
 }
+
+#[test]
+fn the_stories_for_planted_bugs_pass_without_them() {
+    for bug in simulator::exposures::bugs() {
+        assert_eq!(simulator::exposures::play(bug.name()), Some(Vec::new()), "{}", bug.name());
+    }
+}

@@ -125,6 +125,11 @@ impl World {
         lock(&self.appliances[on].server)
     }
 
+    /// Before the server starts: a pool without overcommitment, in place of the one that the seed has drawn.
+    pub(crate) fn use_empty_pool(&self, on: usize, size_bytes: u64) {
+        *self.server(on) = Server::new(size_bytes, 0);
+    }
+
     /// Starts the service whenever it does not run, as long as the server is on.
     pub(crate) async fn supervise_server(self: Arc<Self>, on: usize) {
         if self.appliances[on].pair.is_some() {

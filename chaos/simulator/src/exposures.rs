@@ -1,0 +1,117 @@
+//! Stories that lead straight to a situation which few seeds reach. Only the invariants judge them, as they judge a seed.
+//!
+//! Each passes, unless the planted bug of the same name is in the program. `chaos bugs` tries them first.
+
+use std::sync::Arc;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use planted::Bug;
+use state_machine::{VolumeId, VolumeName, VolumePhase};
+
+use crate::appliance::{ApplianceKind, BLOCK_BYTES};
+use crate::clients::backups::POOL_BYTES;
+use crate::clients::operator::deadline;
+use crate::clients::sidecars::Claim;
+use crate::clients::vms::Client;
+use crate::recorder::Violation;
+use crate::runtime::sleep_ms;
+use crate::scripted::{FAST_POLL, NODE, SERVER, leader, start_with_node, until, violations_of};
+use crate::world::{World, in_process, spawn_world};
+
+const GIB: u64 = 1 << 30;
+/// Long enough for the leader's next step, and for the checks that run every half second, in ms.
+const AFTERMATH_MS: u64 = 5_000;
+
+type Story = fn(Arc<World>) -> BoxFuture<'static, ()>;
+
+const STORIES: &[(Bug, Story)] = &[
+    (Bug::UndoAfterRestore, |world| restore_a_creation_into_a_full_pool(world).boxed()),
+    (Bug::TrashIsNotFree, |world| ask_for_the_room_of_old_entries(world).boxed()),
+];
+
+/// The bugs that have a story.
+pub fn bugs() -> impl Iterator<Item = Bug> {
+    STORIES.iter().map(|(bug, _)| *bug)
+}
+
+/// Plays the story for the bug with this name, if it has one. Panics if the story does not reach its situation.
+#[must_use]
+pub fn play(name: &str) -> Option<Vec<Violation>> {
+    let (_, story) = STORIES.iter().find(|(bug, _)| bug.name() == name)?;
+    Some(violations_of(ApplianceKind::Linux, story))
+}
+
+async fn start(world: &Arc<World>) -> Client {
+    world.use_empty_pool(SERVER, POOL_BYTES);
+    start_with_node(world).await;
+    spawn_world(world.clone().run_io());
+    Client::new(world.clone(), 0)
+}
+
+fn id_of(name: &str) -> VolumeId {
+    VolumeId::for_name(&VolumeName::parse(name).expect("the name is valid"))
+}
+
+impl Client {
+    async fn asks_for(&mut self, name: &str, size_bytes: u64) -> bool {
+        let claim = Claim { trash_seconds: None, ..Claim::new(name.to_owned(), size_bytes, true) };
+        self.succeeds(|replica| async move { replica.create_volume(claim).await }).await
+    }
+
+    /// A guest writes the first bytes of the volume, and the volume is detached again. Returns whether all writes were acknowledged.
+    async fn guest_writes(&mut self, name: &str, bytes: u64) -> bool {
+        let (world, id) = (self.world.clone(), id_of(name));
+        let (leader, node) = (leader(&world), world.nodes[NODE].id.clone());
+        let write = async move {
+            let published = leader.publish(&id, &node, true).await.expect("the publish succeeds");
+            let write = |block| leader.world.write(&id, Some(published.generation), Some(block)).is_some();
+            let is_written = (0..bytes / BLOCK_BYTES).all(write);
+            leader.unpublish(&id, &node).await.expect("the unpublish succeeds");
+            is_written
+        };
+        in_process(self::leader(&world).process, write).await.expect("the leader runs")
+    }
+
+    async fn deletes(&mut self, name: &str) {
+        let id = id_of(name);
+        assert!(self.succeeds(|replica| async move { replica.delete_volume(&id).await }).await);
+    }
+}
+
+/// The backup has caught the creation. A repetition would fail for good, as the pool has no room for the volume's record.
+async fn restore_a_creation_into_a_full_pool(world: Arc<World>) {
+    let mut client = start(&world).await;
+    assert!(client.asks_for("first", GIB).await);
+    let is_creating = || {
+        let phase = leader(&world).read_local(|state| Some(state.volume(&id_of("caught"))?.phase));
+        phase == Some(VolumePhase::Creating { slot_was_free: true })
+    };
+    let back_up = async {
+        until(&world, "the server creates the volume", FAST_POLL, is_creating).await;
+        world.appliances[SERVER].set_faults(|faults| faults.hangs = true);
+        let leader = leader(&world);
+        let backup = in_process(leader.process, async move { leader.core.backup(deadline()).await }).await;
+        assert!(is_creating());
+        world.heal_appliance(SERVER);
+        backup.expect("the leader runs").expect("the backup succeeds")
+    };
+    let (is_created, backup) = futures::future::join(client.asks_for("caught", GIB), back_up).await;
+    assert!(is_created && client.guest_writes("caught", GIB).await);
+
+    world.wipe_all_replicas();
+    world.fill_pool_for(SERVER, u32::MAX.into());
+    world.restore(backup).await;
+    until(&world, "the creation has ended", FAST_POLL, || !is_creating()).await;
+    sleep_ms(AFTERMATH_MS).await;
+}
+
+/// The trash has more than half of the pool, and no volume has any.
+async fn ask_for_the_room_of_old_entries(world: Arc<World>) {
+    let mut client = start(&world).await;
+    for name in ["one", "two", "three", "four"] {
+        assert!(client.asks_for(name, 8 * GIB).await && client.guest_writes(name, 8 * GIB).await);
+        client.deletes(name).await;
+    }
+    client.asks_for("five", 8 * GIB).await;
+}
