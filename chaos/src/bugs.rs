@@ -122,10 +122,6 @@ fn focus(bug: Bug) -> Option<&'static str> {
             "--feature dead-nodes --fault node-frozen --fault appliance-hangs --fault appliance-hangs \
              --fault appliance-hangs --fault watch-stuck --fault message-twice",
         ),
-        // A backup has to catch the creation of a volume that a VM still has when the ledger is lost.
-        Bug::UndoAfterRestore => Some("--feature restored-ledger --fault message-twice"),
-        // The trash has to grow large in a pool whose volumes leave room.
-        Bug::TrashIsNotFree => Some("--feature trash --feature preallocation --fault message-twice"),
         _ => None,
     }
 }
