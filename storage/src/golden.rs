@@ -177,8 +177,7 @@ fn ledger_commands() -> Vec<Command> {
             limit_bytes: Some(1 << 30),
             parameters: parameters(),
             source: None,
-            appliance: Default::default(),
-        },
+            appliance: Default::default(), tenant: None },
         Command::OperationFailed {
             volume: volume.clone(),
             generation: generation(1),
@@ -301,8 +300,7 @@ fn copy_commands(version: u32) -> Vec<Command> {
         limit_bytes: None,
         parameters: parameters(),
         source: Some(source),
-        appliance: Default::default(),
-    };
+        appliance: Default::default(), tenant: None };
     commands.extend((2..=4).map(|number| Command::CreateSnapshot {
         id: id(number),
         volumes: [volume()].into(),

@@ -13,7 +13,7 @@ use state_machine::{
     Generation, HostAddress, LedgerTime, MAX_MKFS_OPTIONS_BYTES, MAX_NODE_ID_BYTES, MAX_NQN_BYTES,
     MAX_PATH_BYTES, MAX_TEXT_CHARS, MAX_VOLUME_ID_BYTES, MigratingVm, MigrationId, MkfsOptions, NodeId,
     NodeMoment, Nqn, Observed, OffProof, Problem, ProblemKind, ReapDecision, VolumeId, VolumeName,
-    VolumeParameters,
+    VolumeParameters, MAX_REPLACED_VOLUMES, NewData, ReplacementResult, Tenant, WantedData,
 };
 use storage::check_entry_size;
 use tempfile::tempdir;
@@ -59,6 +59,17 @@ async fn entries_of_the_maximum_size_are_stored_in_the_synced_file() {
     assert!(entries.into_iter().all(|entry| entry == largest(entry.log_id.index)));
     append_and_wait(&mut store.log, vec![register(ENTRIES)]).await.unwrap();
     assert_eq!(blobs(dir.path()), [""; 0]);
+}
+
+/// With the driver's own IDs: each volume gets the data of a deleted one.
+fn largest_replacement() -> Command {
+    let id = |name: String| VolumeId::for_name(&VolumeName::parse(&name).expect("a short name"));
+    let volumes = (0..MAX_REPLACED_VOLUMES).map(|number| {
+        let source = NewData::Entry(id(format!("entry-{number}")));
+        let former_ids = vec![id(format!("former-{number}"))];
+        (id(format!("volume-{number}")), WantedData { source, is_undo: false, former_ids })
+    });
+    Command::BeginReplacement { volumes: volumes.collect(), seed: u64::MAX }
 }
 
 /// All commands that contain text, each with texts of the maximum length.
@@ -121,8 +132,9 @@ fn longest_commands() -> Vec<Command> {
             limit_bytes: Some(u64::MAX),
             parameters,
             source: None,
-            appliance: Default::default(),
-        },
+            appliance: Default::default(), tenant: Some(Box::new(Tenant { namespace: label(), is_urgent: true })) },
+        largest_replacement(),
+        Command::ReplacementStepped { volume: of(), generation, result: ReplacementResult::Refused(problem.clone()) },
         Command::OperationFailed { volume: of(), generation, problem: problem.clone() },
         Command::OperationAbandoned { volume: of(), generation, problem: problem.clone() },
         Command::GrantFailed { volume: of(), node: node.clone(), generation, problem },

@@ -15,12 +15,13 @@ use crate::format::has_released_layout;
 use crate::migration::{MigrationId, ReapDecision};
 use crate::observed::{Observed, OffProof};
 use crate::pool::Topic;
+use crate::replacement::{ReplacementResult, WantedData};
 use crate::state::State;
 use crate::version::{
-    IMPORT_VERSION, IO_LIMITS_VERSION, NAMED_ONLY_VERSION, NAMED_VERSION, POOL_VERSION, TRASH_VERSION,
+    IMPORT_VERSION, IO_LIMITS_VERSION, NAMED_ONLY_VERSION, NAMED_VERSION, POOL_VERSION, REPLACEMENT_VERSION, TRASH_VERSION,
     VERSION_6, VM_RESULT_VERSION,
 };
-use crate::volume::{LedgerTime, Problem, Volume};
+use crate::volume::{LedgerTime, Problem, Tenant, Volume};
 
 /// A log entry: a command and the ledger time at which the leader stamped it. Its encoding is positional, so it cannot gain a
 /// field.
@@ -54,6 +55,8 @@ pub enum Command {
         source: Option<Source>,
         #[serde(default, skip_serializing_if = "is_default")]
         appliance: ApplianceName,
+        #[serde(default, skip_serializing_if = "is_default")]
+        tenant: Option<Box<Tenant>>,
     },
     /// The slot on the appliance was empty, so the driver owns what it creates there.
     SlotWasFree { volume: VolumeId, generation: Generation },
@@ -259,6 +262,16 @@ pub enum Command {
     ChangeIoLimits { volume: VolumeId, changes: IoLimitChanges },
     /// Records KubeVirt's result of a running or ended migration, unless it has one. It changes no attachment.
     JudgeMigration { volume: VolumeId, migration: MigrationId, result: VmResult },
+    /// Records the intent to replace the data of all these volumes, or finds that this is running or done.
+    BeginReplacement {
+        volumes: BTreeMap<VolumeId, WantedData>,
+        /// A random number, so that no other ledger gives an entry of the trash the same ID.
+        seed: u64,
+    },
+    /// The appliance has ended a step of one volume's replacement.
+    ReplacementStepped { volume: VolumeId, generation: Generation, result: ReplacementResult },
+    /// Ends the replacement of this volume and of all that began with it, however far each has come.
+    GiveUpReplacement { volume: VolumeId, generation: Generation, by: String },
 }
 
 impl Command {
@@ -281,6 +294,17 @@ impl Command {
     /// The cluster version from which on the command may be proposed.
     pub fn since_version(&self) -> u32 {
         match self {
+            Self::BeginReplacement { .. }
+            | Self::ReplacementStepped { .. }
+            | Self::GiveUpReplacement { .. }
+            | Self::CreateVolume { tenant: Some(_), .. } => REPLACEMENT_VERSION,
+            Self::AdoptVolume { volume, .. } if volume.has_replacement_fields() => REPLACEMENT_VERSION,
+            Self::Restore { piece, .. }
+                if piece.volumes.values().any(Volume::has_replacement_fields)
+                    || piece.snapshots().values().any(|snapshot| snapshot.trash_seconds.is_some()) =>
+            {
+                REPLACEMENT_VERSION
+            }
             Self::JudgeMigration { .. } => VM_RESULT_VERSION,
             Self::Publish { observed, .. } if observed.migrating.is_some() => VM_RESULT_VERSION,
             Self::AdoptVolume { volume, .. } if volume.has_vm_result_fields() => VM_RESULT_VERSION,

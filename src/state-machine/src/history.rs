@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use types::{ByteSize, Generation, NodeId, VolumeId};
 
 use crate::migration::{MigrationId, MigrationOutcome};
+use crate::replacement::NewData;
 use crate::state::State;
 use crate::volume::LedgerTime;
 
@@ -130,6 +131,16 @@ pub enum Fact {
         outcome: MigrationOutcome,
         decided_by: String,
         evidence: String,
+    },
+    /// The volume got other data, and this entry of the trash its previous data.
+    Replaced {
+        source: NewData,
+        kept: VolumeId,
+    },
+    /// The volume keeps its data.
+    ReplacementAbandoned {
+        source: NewData,
+        why: String,
     },
 }
 

@@ -6,6 +6,7 @@ use types::AccessType;
 
 use crate::history::HISTORY_KEPT;
 use crate::migration::{MigrationOutcome, MigrationPhase};
+use crate::replacement::{MAX_FORMER_IDS, ReplacementStage};
 use crate::state::State;
 use crate::volume::{AttachmentPhase, LedgerTime, Volume, VolumePhase};
 
@@ -63,6 +64,31 @@ impl State {
         found
     }
 
+    fn violation_of_replacement(&self, volume: &Volume) -> Option<&'static str> {
+        use ReplacementStage::{Abandoning, Finished, Finishing, Prepared, Preparing};
+        let (stage, running) = match (volume.replacement_stage(), &volume.replacement) {
+            (None, None) => return None,
+            (Some(stage), Some(running)) if running.generation == volume.generation => (stage, running),
+            _ => return Some("its phase or generation does not match its replacement"),
+        };
+        let is_planted = planted::is(planted::Bug::RollbackIgnoresAttachment)
+            || planted::is(planted::Bug::PublishDuringRollback);
+        if !volume.attachments.is_empty() && !is_planted {
+            return Some("attached while its data is replaced");
+        }
+        if running.failure.is_some() != (stage == Abandoning) {
+            return Some("a replacement is abandoned without a failure, or goes on after one");
+        }
+        let (working, waiting) = match stage {
+            Preparing | Prepared => (Preparing, Prepared),
+            Finishing | Finished => (Finishing, Finished),
+            Abandoning => (Abandoning, Abandoning),
+        };
+        let stages = Vec::from_iter(self.replaced_together(volume.generation).filter_map(Volume::replacement_stage));
+        let are_in_step = stages.contains(&working) && stages.iter().all(|one| [working, waiting].contains(one));
+        (!are_in_step).then_some("the volumes of its replacement are out of step")
+    }
+
     pub(crate) fn violations_of(&self, volume: &Volume) -> Vec<String> {
         let mut found = Vec::new();
         let mut require = |holds: bool, what: &str| {
@@ -81,9 +107,13 @@ impl State {
         require(attachments.len() < 2 || volume.migration.is_some(), "two nodes without a migration");
         require(
             attachments.is_empty()
-                || matches!(volume.phase, VolumePhase::Ready | VolumePhase::Expanding { .. }),
+                || !matches!(volume.phase, VolumePhase::Creating { .. } | VolumePhase::Deleting),
             "attached while being created or deleted",
         );
+        require(volume.former_ids.len() <= MAX_FORMER_IDS, "too many former IDs");
+        if let Some(what) = self.violation_of_replacement(volume) {
+            require(false, what);
+        }
         require(volume.generation <= self.last_generation, "a generation that was not given out");
         for (node, attachment) in attachments {
             require(

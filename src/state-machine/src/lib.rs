@@ -20,6 +20,7 @@ mod migration;
 mod observed;
 mod plan;
 mod pool;
+mod replacement;
 mod response;
 mod snapshot;
 mod snapshots;
@@ -44,8 +45,12 @@ pub use migration::{
     ReapDecision,
 };
 pub use observed::{Observed, OffProof};
-pub use plan::{SnapshotStep, SnapshotStepKind, Step, StepKind, Subject, VolumeStep, plan};
+pub use plan::{ReplacementAction, SnapshotStep, SnapshotStepKind, Step, StepKind, Subject, VolumeStep, plan};
 pub use pool::Topic;
+pub use replacement::{
+    MAX_FORMER_IDS, MAX_REPLACED_VOLUMES, NewData, Replacement, ReplacementNeed, ReplacementResult,
+    ReplacementStage, WantedData,
+};
 pub use response::{Refusal, Response};
 pub use snapshot::{Positions, Snapshot, SnapshotMember, SnapshotPhase};
 pub use snapshots::Snapshots;
@@ -54,10 +59,10 @@ pub use state::{FAILURES_KEPT, Failure, Node, OperationStatus, State};
 pub use types::*;
 pub use version::{
     AWAITED_GRANT_VERSION, CLUSTER_VERSION, FIRST_VERSION, IMPORT_VERSION, NAMED_VERSION, POOL_VERSION,
-    TRASH_VERSION, UnsupportedVersion, VM_RESULT_VERSION, check_version,
+    REPLACEMENT_VERSION, TRASH_VERSION, UnsupportedVersion, VM_RESULT_VERSION, check_version,
 };
 pub use volume::{
     Attachment, AttachmentPhase, Connection, ForceDetachCause, LedgerTime, Problem, ProblemKind, Republish,
-    Volume, VolumePhase,
+    Tenant, Volume, VolumePhase,
 };
 pub use volumes::{Totals, Volumes};

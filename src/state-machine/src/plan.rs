@@ -5,13 +5,15 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use types::{
-    ApplianceName, ByteSize, CopySource, Generation, NodeId, Nqn, SnapshotId, TrashLabel, VolumeId,
+    ApplianceName, ByteSize, CopySource, Generation, NodeId, Nqn, SnapshotId, Source, TrashLabel, VolumeId,
     VolumeParameters,
 };
 
+use crate::replacement::{NewData, ReplacementStage};
 use crate::snapshot::{Snapshot, SnapshotPhase};
 use crate::state::State;
-use crate::volume::{AttachmentPhase, Problem, ProblemKind, Volume, VolumePhase};
+use crate::version::REPLACEMENT_VERSION;
+use crate::volume::{AttachmentPhase, Problem, ProblemKind, Tenant, Volume, VolumePhase};
 
 /// A step on the appliance. The leader proposes its outcome as a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,6 +96,8 @@ pub struct SnapshotStep {
     pub reserved_percent: Option<u8>,
     /// See [`crate::SnapshotContent::taken_at_ms`].
     pub taken_at_ms: u64,
+    /// See [`Snapshot::trash_seconds`]. 0 below [`REPLACEMENT_VERSION`]: release 0.4.0 would take the entry for a volume.
+    pub trash_seconds: Option<u32>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -116,8 +120,16 @@ pub struct VolumeStep {
     pub size: ByteSize,
     pub problem: Option<Problem>,
     pub kind: StepKind,
-    /// Of a deletion.
+    /// Of a deletion or a replacement.
     pub label: Option<Box<TrashLabel>>,
+    pub tenant: Option<Box<Tenant>>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReplacementAction {
+    Prepare,
+    Finish,
+    Abandon,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -135,6 +147,14 @@ pub enum StepKind {
     },
     /// Delete the disk and its file.
     Delete,
+    /// A step of a replacement, whose entry `kept` gets the volume's present data.
+    Replace {
+        action: ReplacementAction,
+        source: NewData,
+        /// Where the appliance has a source that is a snapshot.
+        image: Option<CopySource>,
+        kept: VolumeId,
+    },
     /// The operation is inherited: look how far it has come on the appliance, and neither continue nor undo it.
     Adopt {
         phase: VolumePhase,
@@ -171,6 +191,11 @@ pub fn plan(state: &State) -> Vec<Step> {
 
 fn snapshot_step(state: &State, snapshot: &Snapshot) -> Option<Step> {
     let taken_at_ms = snapshot.content.taken_at_ms;
+    let mut trash_seconds = Some(0);
+    if state.cluster_version() >= REPLACEMENT_VERSION {
+        // A snapshot from before that version has no time of its own.
+        trash_seconds = snapshot.trash_seconds.or_else(|| state.trash_seconds_of(snapshot.content.sizes.keys()));
+    }
     let kind = match snapshot.phase {
         SnapshotPhase::Creating if state.only_adopts(snapshot.generation) => SnapshotStepKind::Adopt,
         SnapshotPhase::Creating => SnapshotStepKind::Take,
@@ -187,6 +212,7 @@ fn snapshot_step(state: &State, snapshot: &Snapshot) -> Option<Step> {
                 kind: SnapshotStepKind::Delete,
                 reserved_percent: snapshot.reserved_percent,
                 taken_at_ms,
+                trash_seconds,
             }));
         }
     };
@@ -200,6 +226,7 @@ fn snapshot_step(state: &State, snapshot: &Snapshot) -> Option<Step> {
         kind,
         reserved_percent,
         taken_at_ms,
+        trash_seconds,
     }))
 }
 
@@ -216,11 +243,14 @@ fn steps_of(state: &State, volume: &Volume) -> Vec<VolumeStep> {
         parameters: volume.parameters.clone(),
         size: volume.size,
         problem: problem.clone(),
-        label: (kind == StepKind::Delete).then(|| volume.trash_label().into()),
+        label: matches!(kind, StepKind::Delete | StepKind::Replace { .. }).then(|| volume.trash_label().into()),
+        tenant: volume.tenant.clone(),
         kind,
     };
     let operation = match volume.phase {
         VolumePhase::Ready => None,
+        // No backup has a replacement, so it is never one of a lost ledger.
+        VolumePhase::Replacing { stage } => replacement_step(state, volume, stage),
         phase if state.only_adopts(volume.generation) => Some(StepKind::Adopt { phase }),
         VolumePhase::Creating { slot_was_free: false } => Some(StepKind::InspectSlot),
         VolumePhase::Creating { slot_was_free: true } => match &volume.source {
@@ -259,6 +289,21 @@ fn steps_of(state: &State, volume: &Volume) -> Vec<VolumeStep> {
         steps.push(step(attachment.generation, &attachment.problem, kind));
     }
     steps
+}
+
+fn replacement_step(state: &State, volume: &Volume, stage: ReplacementStage) -> Option<StepKind> {
+    let action = match stage {
+        ReplacementStage::Preparing => ReplacementAction::Prepare,
+        ReplacementStage::Finishing => ReplacementAction::Finish,
+        ReplacementStage::Abandoning => ReplacementAction::Abandon,
+        ReplacementStage::Prepared | ReplacementStage::Finished => return None,
+    };
+    let running = volume.replacement.as_deref()?;
+    let image = match &running.wanted.source {
+        NewData::Snapshot(id) => state.image_of(&Source::Snapshot(id.clone())),
+        NewData::Entry(_) => None,
+    };
+    Some(StepKind::Replace { action, source: running.wanted.source.clone(), image, kept: running.kept.clone() })
 }
 
 #[cfg(test)]

@@ -204,6 +204,8 @@ pub enum Refusal {
         Vec::from_iter(appliances.iter().map(ApplianceName::as_str)).join(", ")
     )]
     Rebuilding { appliances: BTreeSet<ApplianceName> },
+    #[error("volume {volume} cannot be rolled back: {reason}")]
+    CannotReplace { volume: VolumeId, reason: String },
 }
 
 fn two_machines(node: &NodeId, boots: &[BootId]) -> String {

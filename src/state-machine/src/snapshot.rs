@@ -8,6 +8,7 @@ use types::{
     VolumeId, is_default,
 };
 
+use crate::replacement::NewData;
 use crate::snapshots::Snapshots;
 use crate::state::{OperationStatus, State};
 use crate::volume::{Problem, VolumePhase};
@@ -29,6 +30,9 @@ pub struct Snapshot {
     /// the creation reads this; afterwards the appliance knows.
     #[serde(default, skip_serializing_if = "is_default")]
     pub reserved_percent: Option<u8>,
+    /// For how long the trash keeps it, by the classes of its volumes, which may be deleted first. `None` means the default.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub trash_seconds: Option<u32>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -182,8 +186,13 @@ impl State {
         let snapshots =
             self.snapshots().unsettled().filter(|snapshot| snapshot.phase == SnapshotPhase::Creating);
         let members = snapshots.flat_map(Snapshot::members);
+        let replacements = self.volumes.unsettled().filter_map(|volume| {
+            let NewData::Snapshot(id) = &volume.replacement.as_ref()?.wanted.source else { return None };
+            Some((volume.id.as_str(), Source::Snapshot(id.clone())))
+        });
         clones
             .map(|(id, source)| (id.as_str(), source.clone()))
+            .chain(replacements)
             .chain(members.map(|member| (member.snapshot.id.as_str(), Source::Volume(member.volume.clone()))))
     }
 }

@@ -184,6 +184,7 @@ impl State {
     /// boot may have connected becomes contested. An attachment that is being cut stays revoked, without the cut.
     fn for_backup(&self, volume: &Volume) -> Volume {
         let mut volume = volume.clone();
+        volume.forget_replacements();
         for (node, attachment) in &mut volume.attachments {
             if attachment.cut.take().is_some() {
                 volume.force_detached.remove(node);

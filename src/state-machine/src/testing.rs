@@ -105,8 +105,7 @@ impl Ledger {
             limit_bytes: None,
             parameters: parameters(),
             source: None,
-            appliance: Default::default(),
-        })
+            appliance: Default::default(), tenant: None })
     }
 
     pub(crate) fn created(&mut self, id: &str, generation: Generation) {

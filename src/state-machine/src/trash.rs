@@ -1,13 +1,28 @@
 //! The label with which a deleted volume goes into a server's trash. No rule reads any of it.
 
-use types::TrashLabel;
+use types::{TrashLabel, VolumeId};
 
+use crate::state::State;
 use crate::volume::Volume;
+
+impl State {
+    /// For a snapshot of these volumes: the longest time of their classes, or `None` if one has the default or is deleted.
+    pub(crate) fn trash_seconds_of<'a>(&self, volumes: impl Iterator<Item = &'a VolumeId>) -> Option<u32> {
+        let mut each = volumes.map(|id| self.volume(id)?.parameters.trash_seconds);
+        each.try_fold(0, |longest: u32, seconds| Some(longest.max(seconds?)))
+    }
+}
 
 impl Volume {
     pub(crate) fn trash_label(&self) -> TrashLabel {
-        let claim = self.former_claim.as_deref().cloned();
-        TrashLabel { parameters: self.parameters.clone(), claim, vm: self.last_vm.clone() }
+        TrashLabel {
+            parameters: self.parameters.clone(),
+            claim: self.former_claim.as_deref().cloned(),
+            vm: self.last_vm.clone(),
+            former_ids: self.former_ids.clone(),
+            is_superseded: false,
+            snapshots: Default::default(),
+        }
     }
 
     /// Whether it needs [`crate::TRASH_VERSION`].

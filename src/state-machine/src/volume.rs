@@ -11,6 +11,7 @@ use types::{
 use crate::departures::Departures;
 use crate::history::{Detachment, Record};
 use crate::migration::Migration;
+use crate::replacement::{Replacement, ReplacementStage};
 
 /// The ledger's time: milliseconds since the ledger was created. Only log entries advance it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -65,6 +66,10 @@ pub enum VolumePhase {
         to: ByteSize,
     },
     Deleting,
+    /// See [`Volume::replacement`].
+    Replacing {
+        stage: ReplacementStage,
+    },
 }
 
 impl VolumePhase {
@@ -74,8 +79,19 @@ impl VolumePhase {
             Self::Ready => "Ready",
             Self::Expanding { .. } => "Expanding",
             Self::Deleting => "Deleting",
+            Self::Replacing { .. } => "RollingBack",
         }
     }
+}
+
+/// Who has requested a volume. It decides only what the trash gives way to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Tenant {
+    pub namespace: String,
+    /// A running VM may be waiting for the volume.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_urgent: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,7 +106,7 @@ pub struct Volume {
     pub size: ByteSize,
     pub parameters: VolumeParameters,
     pub phase: VolumePhase,
-    /// The generation of the last creation, expansion or deletion.
+    /// The generation of the last creation, expansion, replacement or deletion.
     pub generation: Generation,
     /// The last failure of the running operation.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -122,6 +138,20 @@ pub struct Volume {
     /// Set by its deletion.
     #[serde(default, skip_serializing_if = "is_default")]
     pub former_claim: Option<Box<FormerClaim>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tenant: Option<Box<Tenant>>,
+    /// The IDs that its data had before it was undeleted, oldest first. Their snapshots are its own.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub former_ids: Vec<VolumeId>,
+    /// Present exactly while it is `Replacing`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub replacement: Option<Box<Replacement>>,
+    /// The last complete one that this ledger has made.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub last_replacement: Option<Box<Replacement>>,
+    /// Its file system may be smaller than the volume.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub was_replaced: bool,
 }
 
 impl Volume {
@@ -150,6 +180,11 @@ impl Volume {
             departures: Departures::default(),
             last_vm: None,
             former_claim: None,
+            tenant: None,
+            former_ids: Vec::new(),
+            replacement: None,
+            last_replacement: None,
+            was_replaced: false,
         }
     }
 }

@@ -11,7 +11,7 @@ use state_machine::{
     Layout, LedgerTime, MigrationId, MigrationPhase, NodeId, NodeMoment, Nqn, Observed, OffProof, Problem,
     ProblemKind, ReapDecision, Refusal, Response, Snapshot, SnapshotId, SnapshotPhase, SnapshotStep,
     SnapshotStepKind, Source, State, Step, Subject, VM_RESULT_VERSION, VmResult, VmiObservation, VolumeId,
-    VolumeName, VolumeParameters, plan,
+    VolumeName, VolumeParameters, plan, NewData, REPLACEMENT_VERSION, ReplacementAction, ReplacementResult, WantedData,
 };
 
 const VOLUMES: [&str; 2] =
@@ -38,6 +38,11 @@ enum Draft {
     },
     /// Creates, deletes or restores a snapshot, or clones a volume.
     Copy {
+        volume: usize,
+        what: usize,
+    },
+    /// Begins a replacement of one volume or of both, or gives one up.
+    Replace {
         volume: usize,
         what: usize,
     },
@@ -130,6 +135,7 @@ fn drafts() -> impl Strategy<Value = Draft> {
         7 => (0..VOLUMES.len(), 0..9_usize).prop_map(|(volume, what)| Draft::Copy { volume, what }),
         1 => (0..4_usize, prop::sample::select(vec![VmResult::Migrated, VmResult::Failed, VmResult::Unknown]))
             .prop_map(|(pick, result)| Draft::Judge { pick, result }),
+        4 => (0..VOLUMES.len(), 0..7_usize).prop_map(|(volume, what)| Draft::Replace { volume, what }),
         2 => Just(Draft::Tick),
         1 => prop::sample::select(vec![1, 2, 6, 6, CLUSTER_VERSION]).prop_map(|version| Draft::Version { version }),
     ]
@@ -198,8 +204,7 @@ fn resolve(draft: Draft, state: &State, moment_ns: u64) -> Command {
             limit_bytes: None,
             parameters: parameters(),
             source: None,
-            appliance: Default::default(),
-        },
+            appliance: Default::default(), tenant: None },
         Draft::Expand { volume: v, gibibytes } => {
             Command::ExpandVolume { volume: volume(v), required: size(gibibytes), limit_bytes: None }
         }
@@ -286,6 +291,8 @@ fn resolve(draft: Draft, state: &State, moment_ns: u64) -> Command {
             Command::Cut { volume: volume(v), node: node(n), generation: generation_of(v, n), reason }
         }
         Draft::Copy { volume, what } => copy(volume, what),
+        Draft::Replace { .. } if state.cluster_version() < REPLACEMENT_VERSION => Command::Tick,
+        Draft::Replace { volume, what } => replace(state, volume, what),
         Draft::Tick => Command::Tick,
         Draft::Version { version } => Command::SetClusterVersion { version },
     }
@@ -318,8 +325,25 @@ fn copy(v: usize, what: usize) -> Command {
         limit_bytes: None,
         parameters: parameters(),
         source: Some(source),
-        appliance: Default::default(),
-    }
+        appliance: Default::default(), tenant: None }
+}
+
+fn replace(state: &State, v: usize, what: usize) -> Command {
+    let group = SnapshotId::for_group_name(&VolumeName::parse("both").unwrap());
+    let member = |v: usize| (v, NewData::Snapshot(group.member(v)));
+    let entry = |v: usize| (v, NewData::Entry(VolumeId::parse(&format!("entry-{v}")).unwrap()));
+    let sources = match what {
+        0 => {
+            let generation = state.volume(&volume(v)).map(|found| found.generation).unwrap_or_default();
+            return Command::GiveUpReplacement { volume: volume(v), generation, by: "ann".to_owned() };
+        }
+        1 => vec![(v, NewData::Snapshot(SnapshotId::parse("snapshot-1").unwrap()))],
+        2 => vec![member(0), member(1)],
+        3 => vec![entry(v)],
+        _ => vec![entry(0), entry(1)],
+    };
+    let wanted = |(v, source)| (volume(v), WantedData { source, is_undo: false, former_ids: Vec::new() });
+    Command::BeginReplacement { volumes: sources.into_iter().map(wanted).collect(), seed: 1 }
 }
 
 fn observed(index: usize) -> Observed {
@@ -365,6 +389,15 @@ fn settle(state: &State, pick: usize, how: usize) -> Command {
         (StepKind::Cut { node }, 0) => Command::CutFailed { volume, node, generation, problem },
         (StepKind::Cut { node }, _) => Command::CutConfirmed { volume, node, generation },
         (_, 0) => Command::OperationFailed { volume, generation, problem },
+        (StepKind::Replace { action, .. }, _) => {
+            let result = match (action, how) {
+                (_, 1) => ReplacementResult::Refused(problem),
+                (ReplacementAction::Prepare, _) => ReplacementResult::Prepared,
+                (ReplacementAction::Finish, _) => ReplacementResult::Finished,
+                (ReplacementAction::Abandon, _) => ReplacementResult::Abandoned,
+            };
+            Command::ReplacementStepped { volume, generation, result }
+        }
         (StepKind::InspectSlot | StepKind::Create | StepKind::Clone { .. } | StepKind::Expand { .. }, 1) => {
             Command::OperationAbandoned { volume, generation, problem }
         }
@@ -454,6 +487,7 @@ fn check_step(
     }
     check_records(before, after, &old, &new);
     check_snapshots(before, after, command);
+    check_replacements(before, after, command);
     if matches!(response, Response::Refused(_)) {
         assert_eq!(before.volumes().keys().collect::<Vec<_>>(), after.volumes().keys().collect::<Vec<_>>());
         assert!(old == new || returned, "a refusal attached or detached");
@@ -492,6 +526,21 @@ fn check_snapshots(before: &State, after: &State, command: &Command) {
         let is_settled = snapshot.members().all(|member| member.phase == SnapshotPhase::Ready);
         let has_step = steps.iter().any(|step| step.subject() == Subject::Snapshot(snapshot.id.clone()));
         assert!(snapshot.members().count() > 0 && is_settled != has_step, "after {command:?}: {snapshot:?}");
+    }
+}
+
+/// Unless an operator gives up, the volumes of a replacement get their new data in one entry, and each held one has a way on.
+fn check_replacements(before: &State, after: &State, command: &Command) {
+    let has_new_data = |old: &state_machine::Volume| {
+        after.volume(&old.id).unwrap().last_replacement.as_ref().is_some_and(|last| last.generation == old.generation)
+    };
+    for old in before.volumes().values().filter(|volume| volume.replacement.is_some()) {
+        let is_alike = before.replaced_together(old.generation).all(|other| has_new_data(other) == has_new_data(old));
+        assert!(is_alike || matches!(command, Command::GiveUpReplacement { .. }), "{command:?} replaced a part");
+    }
+    let steps = plan(after);
+    for held in after.volumes().values().filter(|volume| volume.replacement.is_some()) {
+        assert!(steps.iter().any(|step| step.generation() == held.generation), "after {command:?}: {held:?}");
     }
 }
 
@@ -551,7 +600,7 @@ proptest! {
     fn every_invariant_after_every_command(
         drafts in prop::collection::vec((drafts(), 0..20_000_u64), 1..120),
         appliance_cuts in any::<bool>(),
-        version_of_cuts in 6..=CLUSTER_VERSION,
+        version_of_cuts in prop_oneof![6..=CLUSTER_VERSION, Just(CLUSTER_VERSION)],
     ) {
         let mut state = State::default();
         let (mut log, mut now, mut newest) = (Vec::new(), 0, Generation::default());

@@ -118,7 +118,7 @@ impl ControllerService {
         let with = |required: ByteSize, parameters: VolumeParameters, appliance: ApplianceName| {
             let (id, name) = (wanted.volume.clone(), wanted.name.clone());
             let (limit_bytes, source) = (wanted.size.limit_bytes, wanted.source.clone());
-            Command::CreateVolume { id, name, required, limit_bytes, parameters, source, appliance }
+            Command::CreateVolume { id, name, required, limit_bytes, parameters, source, appliance, tenant: None }
         };
         let command = with(wanted.size.required, wanted.parameters.clone(), chosen.clone());
         let decided = self.propose(command, deadline).await?;
@@ -342,8 +342,7 @@ mod tests {
             limit_bytes: None,
             parameters: first.parameters.clone(),
             source: None,
-            appliance: Default::default(),
-        };
+            appliance: Default::default(), tenant: None };
         state.apply(Entry { at: LedgerTime(0), command });
         let volume = state.volume(&first.volume).unwrap();
 

@@ -503,8 +503,7 @@ mod tests {
                 limit_bytes: None,
                 parameters: parsed.parameters,
                 source: None,
-                appliance: Default::default(),
-            };
+                appliance: Default::default(), tenant: None };
             let LedgerResponse::Pending { generation } = apply(&mut state, create) else {
                 panic!("not created")
             };

@@ -18,6 +18,7 @@ const MAX_REMEMBERED: usize = 4_096;
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Subject {
     Volume(VolumeId),
+    Volumes(Vec<VolumeId>),
     Snapshot(SnapshotId),
     Node(NodeId),
     Ledger,
@@ -29,8 +30,12 @@ enum Subject {
 
 impl Subject {
     fn overlaps(&self, other: &Self) -> bool {
-        self == other
-            || matches!((self, other), (Self::Ledger, Self::Piece(_)) | (Self::Piece(_), Self::Ledger))
+        match (self, other) {
+            (Self::Ledger, Self::Piece(_)) | (Self::Piece(_), Self::Ledger) => true,
+            (Self::Volumes(all), Self::Volume(one)) | (Self::Volume(one), Self::Volumes(all)) => all.contains(one),
+            (Self::Volumes(these), Self::Volumes(those)) => these.iter().any(|one| those.contains(one)),
+            _ => self == other,
+        }
     }
 }
 
@@ -159,10 +164,13 @@ fn subject(command: &Command) -> Subject {
         | Command::PermitConnect { volume, .. }
         | Command::ReportDisconnected { volume, .. }
         | Command::Reap { volume, .. }
+        | Command::ReplacementStepped { volume, .. }
+        | Command::GiveUpReplacement { volume, .. }
         | Command::Cut { volume, .. }
         | Command::CutConfirmed { volume, .. }
         | Command::CutFailed { volume, .. }
         | Command::NodeIsOff { volume: Some(volume), .. } => Subject::Volume(volume.clone()),
+        Command::BeginReplacement { volumes, .. } => Subject::Volumes(volumes.keys().cloned().collect()),
         Command::AdoptVolume { volume, .. } => Subject::Volume(volume.id.clone()),
         Command::RegisterNode { node, .. }
         | Command::DuplicateNodeSeen { node, .. }

@@ -104,8 +104,7 @@ fn create() -> Command {
         limit_bytes: None,
         parameters: VolumeParameters::with_defaults(path, address, 4420),
         source: None,
-        appliance: Default::default(),
-    }
+        appliance: Default::default(), tenant: None }
 }
 
 async fn propose(

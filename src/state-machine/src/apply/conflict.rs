@@ -109,6 +109,7 @@ impl State {
             },
             None if is_free => {
                 volume.force_detached.remove(node);
+                volume.note_attachment();
                 let revoking =
                     Attachment { phase: AttachmentPhase::Revoking, problem: None, generation, ..held };
                 volume.attachments.insert(node.clone(), revoking);

@@ -124,7 +124,7 @@ impl State {
         self.last_generation = self.last_generation.max(generation);
         let volume =
             self.volumes.get_mut(id).ok_or_else(|| Refusal::VolumeNotFound { volume: id.clone() })?;
-        if matches!(volume.phase, VolumePhase::Creating { .. } | VolumePhase::Deleting) {
+        if matches!(volume.phase, VolumePhase::Creating { .. } | VolumePhase::Deleting | VolumePhase::Replacing { .. }) {
             return Err(volume.busy());
         }
         let (phase, connection, republish) =
@@ -137,6 +137,7 @@ impl State {
             return Err(Refusal::Unsound { reason: format!("node {node} has another attachment of {id}") });
         }
         volume.force_detached.remove(node);
+        volume.note_attachment();
         self.record(id, Fact::Attached { node: node.clone(), generation });
         Ok(())
     }

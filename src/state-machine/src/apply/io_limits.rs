@@ -15,7 +15,7 @@ impl State {
         let volume =
             self.volumes.get_mut(id).ok_or_else(|| Refusal::VolumeNotFound { volume: id.clone() })?;
         match volume.phase {
-            VolumePhase::Ready | VolumePhase::Expanding { .. } => {
+            VolumePhase::Ready | VolumePhase::Expanding { .. } | VolumePhase::Replacing { .. } => {
                 volume.parameters.io_limits = volume.parameters.io_limits.with(changes);
                 Ok(Response::Done)
             }
@@ -72,8 +72,7 @@ mod tests {
             limit_bytes: None,
             parameters: limited.parameters,
             source: None,
-            appliance: limited.appliance,
-        };
+            appliance: limited.appliance, tenant: None };
         for command in [limit, adopt, restore, create] {
             assert_eq!(command.since_version(), IO_LIMITS_VERSION, "{command:?}");
         }

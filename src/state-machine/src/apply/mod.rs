@@ -13,6 +13,7 @@ mod planted_bugs;
 mod pool;
 mod publish;
 mod recover;
+mod replacement;
 mod snapshot;
 mod unpublish;
 mod volume;
@@ -46,9 +47,9 @@ impl State {
                 self.cluster_version = self.cluster_version.max(version);
                 Ok(Response::Done)
             }
-            Command::CreateVolume { id, name, required, limit_bytes, parameters, source, appliance } => {
+            Command::CreateVolume { id, name, required, limit_bytes, parameters, source, appliance, tenant } => {
                 self.check_same_source(&id, source.as_ref())?;
-                let wanted = Volume { appliance, ..Volume::new(id, name, required, parameters) };
+                let wanted = Volume { appliance, tenant, ..Volume::new(id, name, required, parameters) };
                 match source {
                     Some(source) => self.clone_volume(wanted, limit_bytes, source),
                     None => self.create_volume(wanted, limit_bytes),
@@ -157,6 +158,13 @@ impl State {
             }
             Command::ForgetVolume { volume, generation } => self.forget_volume(&volume, generation),
             Command::ForgetSnapshot { id, generation } => self.forget_snapshot(&id, generation),
+            Command::BeginReplacement { volumes, seed } => self.begin_replacement(volumes, seed),
+            Command::ReplacementStepped { volume, generation, result } => {
+                self.replacement_stepped(&volume, generation, result)
+            }
+            Command::GiveUpReplacement { volume, generation, by } => {
+                self.give_up_replacement(&volume, generation, &by)
+            }
         }
     }
 

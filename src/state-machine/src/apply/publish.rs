@@ -130,6 +130,7 @@ impl State {
             VolumePhase::Ready => true,
             VolumePhase::Expanding { .. } => self.cluster_version >= POOL_VERSION,
             VolumePhase::Creating { .. } | VolumePhase::Deleting => false,
+            VolumePhase::Replacing { .. } => planted::is(planted::Bug::PublishDuringRollback),
         }
     }
 
@@ -155,6 +156,7 @@ impl State {
                 attachment.connection = Connection::Permitted;
             }
             volume.attachments.insert(node.clone(), attachment);
+            volume.note_attachment();
             volume.force_detached.remove(node);
             if let Some(source) = source {
                 let class_seconds = volume.parameters.migration_timeout_seconds;

@@ -44,6 +44,7 @@ impl State {
         for (id, volume) in &piece.volumes {
             let (id, mut volume) = (id.clone(), volume.clone());
             self.assume_connected(&mut volume);
+            volume.forget_replacements();
             // If the piece is repeated, a node's registration may have begun a cut meanwhile.
             for (node, attachment) in &mut volume.attachments {
                 attachment.cut = self.volume(&id).and_then(|known| known.attachments.get(node)?.cut.clone());
@@ -116,6 +117,7 @@ impl State {
         }
         self.assume_connected(&mut volume);
         (volume.source, volume.is_pristine) = (None, false);
+        volume.forget_replacements();
         for attachment in volume.attachments.values_mut() {
             (attachment.cut, attachment.republish) = (None, Republish::Needed);
         }

@@ -10,7 +10,7 @@ use types::{
 use crate::response::{Refusal, Response};
 use crate::snapshot::{Positions, Snapshot, SnapshotPhase};
 use crate::state::{FAILURES_KEPT, State};
-use crate::version::{GROWING_SOURCE_VERSION, POOL_VERSION};
+use crate::version::{GROWING_SOURCE_VERSION, POOL_VERSION, REPLACEMENT_VERSION};
 use crate::volume::{Problem, Volume, VolumePhase};
 
 impl State {
@@ -70,6 +70,10 @@ impl State {
         }
         let generation = self.next_generation();
         self.appliances.add(&appliance);
+        let mut trash_seconds = None;
+        if self.cluster_version >= REPLACEMENT_VERSION {
+            trash_seconds = self.trash_seconds_of(content.sizes.keys());
+        }
         self.copies.snapshots.insert(Snapshot {
             id,
             appliance,
@@ -78,6 +82,7 @@ impl State {
             generation,
             problem: None,
             reserved_percent,
+            trash_seconds,
         });
         Ok(generation)
     }
@@ -271,7 +276,7 @@ impl State {
                 match volume.phase {
                     VolumePhase::Ready => Ok(volume.size),
                     VolumePhase::Expanding { to } => Ok(to),
-                    VolumePhase::Creating { .. } | VolumePhase::Deleting => Err(volume.busy()),
+                    VolumePhase::Creating { .. } | VolumePhase::Deleting | VolumePhase::Replacing { .. } => Err(volume.busy()),
                 }
             }
             Source::Snapshot(id) => {
@@ -350,8 +355,7 @@ mod tests {
             limit_bytes,
             parameters: parameters(),
             source: Some(source),
-            appliance: Default::default(),
-        }
+            appliance: Default::default(), tenant: None }
     }
 
     #[test]

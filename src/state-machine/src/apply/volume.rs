@@ -16,7 +16,7 @@ impl State {
         wanted: Volume,
         limit_bytes: Option<u64>,
     ) -> Result<Response, Refusal> {
-        let Volume { id, name, size: required, parameters, appliance, .. } = wanted;
+        let Volume { id, name, size: required, parameters, appliance, tenant, .. } = wanted;
         let may_replace = self.has_version_6_rules();
         if let Some(existing) = self.volumes.get_mut(&id) {
             let is_same = existing.other_name_or_size(&name, required, limit_bytes).is_none();
@@ -35,7 +35,7 @@ impl State {
                 VolumePhase::Creating { slot_was_free: true }
                 | VolumePhase::Ready
                 | VolumePhase::Expanding { .. }
-                | VolumePhase::Deleting => {
+                | VolumePhase::Deleting | VolumePhase::Replacing { .. } => {
                     if existing.can_change_to(&parameters) {
                         existing.parameters = parameters.clone();
                     }
@@ -54,6 +54,7 @@ impl State {
             generation,
             created_at: self.clock,
             is_pristine: true,
+            tenant,
             ..Volume::new(id.clone(), name, required, parameters)
         };
         self.volumes.insert(id, volume);
@@ -71,7 +72,7 @@ impl State {
                 volume.phase = VolumePhase::Creating { slot_was_free: true };
                 Ok(Response::Done)
             }
-            VolumePhase::Ready | VolumePhase::Expanding { .. } | VolumePhase::Deleting => {
+            VolumePhase::Ready | VolumePhase::Expanding { .. } | VolumePhase::Deleting | VolumePhase::Replacing { .. } => {
                 Err(stale(id, generation))
             }
         }
@@ -88,7 +89,7 @@ impl State {
             VolumePhase::Creating { slot_was_free: false }
             | VolumePhase::Ready
             | VolumePhase::Expanding { .. }
-            | VolumePhase::Deleting => return Err(stale(id, generation)),
+            | VolumePhase::Deleting | VolumePhase::Replacing { .. } => return Err(stale(id, generation)),
         }
         let size = volume.size;
         self.record(id, Fact::Created { size });
@@ -130,7 +131,7 @@ impl State {
                 volume.problem = None;
                 Ok(Response::Pending { generation: volume.generation })
             }
-            VolumePhase::Expanding { .. } | VolumePhase::Creating { .. } | VolumePhase::Deleting => {
+            VolumePhase::Expanding { .. } | VolumePhase::Creating { .. } | VolumePhase::Deleting | VolumePhase::Replacing { .. } => {
                 Err(volume.busy())
             }
         }
@@ -149,7 +150,7 @@ impl State {
                 self.record(id, Fact::Expanded { size: to });
                 Ok(Response::Done)
             }
-            VolumePhase::Creating { .. } | VolumePhase::Ready | VolumePhase::Deleting => {
+            VolumePhase::Creating { .. } | VolumePhase::Ready | VolumePhase::Deleting | VolumePhase::Replacing { .. } => {
                 Err(stale(id, generation))
             }
         }
@@ -167,9 +168,12 @@ impl State {
             let nodes = volume.attachments.keys().cloned().collect();
             return Err(Refusal::StillAttached { volume: id.clone(), nodes });
         }
-        volume.problem = None;
-        volume.former_claim = claim.or(volume.former_claim.take());
+        if volume.replacement.is_none() {
+            volume.problem = None;
+            volume.former_claim = claim.or(volume.former_claim.take());
+        }
         match volume.phase {
+            VolumePhase::Replacing { .. } => Err(volume.busy()),
             VolumePhase::Deleting => Ok(Response::Pending { generation: volume.generation }),
             VolumePhase::Creating { slot_was_free: false } => {
                 self.abandon_unstarted(id, "the volume was deleted before it was created".to_owned());
@@ -197,7 +201,7 @@ impl State {
                 self.remove_volume(id);
                 Ok(Response::Done)
             }
-            VolumePhase::Creating { .. } | VolumePhase::Ready | VolumePhase::Expanding { .. } => {
+            VolumePhase::Creating { .. } | VolumePhase::Ready | VolumePhase::Expanding { .. } | VolumePhase::Replacing { .. } => {
                 Err(stale(id, generation))
             }
         }
@@ -211,7 +215,7 @@ impl State {
     ) -> Result<Response, Refusal> {
         let volume = self.running_operation(id, generation)?;
         match volume.phase {
-            VolumePhase::Creating { .. } | VolumePhase::Expanding { .. } | VolumePhase::Deleting => {
+            VolumePhase::Creating { .. } | VolumePhase::Expanding { .. } | VolumePhase::Deleting | VolumePhase::Replacing { .. } => {
                 volume.problem = Some(problem);
                 Ok(Response::Done)
             }
@@ -234,7 +238,7 @@ impl State {
             }
             VolumePhase::Expanding { .. } => volume.settle(),
             VolumePhase::Deleting if only_adopts => volume.settle(),
-            VolumePhase::Ready | VolumePhase::Deleting => return Err(stale(id, generation)),
+            VolumePhase::Ready | VolumePhase::Deleting | VolumePhase::Replacing { .. } => return Err(stale(id, generation)),
         }
         self.record_failure(Failure { volume: id.clone(), appliance, generation, problem });
         Ok(Response::Done)
@@ -284,7 +288,7 @@ impl Volume {
         Refusal::VolumeDiffers { volume: self.id.clone(), difference: format!("pool, {}", self.appliance) }
     }
 
-    fn settle(&mut self) {
+    pub(super) fn settle(&mut self) {
         self.phase = VolumePhase::Ready;
         self.problem = None;
     }
@@ -338,14 +342,14 @@ impl Volume {
                 self.problem = None;
                 Ok(Response::Pending { generation: self.generation })
             }
-            (VolumePhase::Ready | VolumePhase::Expanding { .. }, None) => {
+            (VolumePhase::Ready | VolumePhase::Expanding { .. } | VolumePhase::Replacing { .. }, None) => {
                 Ok(Response::Exists { size: self.size })
             }
         }
     }
 }
 
-fn stale(volume: &VolumeId, generation: Generation) -> Refusal {
+pub(super) fn stale(volume: &VolumeId, generation: Generation) -> Refusal {
     Refusal::StaleOperation { volume: volume.clone(), generation }
 }
 
@@ -407,8 +411,7 @@ mod tests {
             limit_bytes,
             parameters,
             source: None,
-            appliance: Default::default(),
-        }
+            appliance: Default::default(), tenant: None }
     }
 
     fn other_address() -> VolumeParameters {
@@ -605,8 +608,7 @@ mod tests {
             limit_bytes: None,
             parameters: VolumeParameters { is_preallocated: true, ..parameters() },
             source: None,
-            appliance: Default::default(),
-        };
+            appliance: Default::default(), tenant: None };
         assert_eq!(create.since_version(), 7);
         assert!(matches!(Ledger::with_volume().apply(create).refusal(), Refusal::VolumeDiffers { .. }));
     }

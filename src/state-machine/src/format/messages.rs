@@ -203,7 +203,7 @@ frozen! {
             required: ByteSize,
             limit_bytes: Option<u64>,
             parameters: VolumeParameters,
-        } added { source, appliance },
+        } added { source, appliance, tenant },
         SlotWasFree { volume: VolumeId, generation: Generation },
         VolumeCreated { volume: VolumeId, generation: Generation },
         ExpandVolume { volume: VolumeId, required: ByteSize, limit_bytes: Option<u64> },
@@ -244,8 +244,8 @@ frozen! {
             limit_bytes: Option<u64>,
             parameters: VolumeParameters,
             source: Source,
-        } added { appliance }
-            as { CreateVolume { id, name, required, limit_bytes, parameters, source: Some(source), appliance } },
+        } added { appliance, tenant }
+            as { CreateVolume { id, name, required, limit_bytes, parameters, source: Some(source), appliance, tenant } },
         CreateSnapshot { id: SnapshotId, volumes: BTreeSet<VolumeId> } added { reserved_percent },
         SnapshotTaken { id: SnapshotId, generation: Generation, content: SnapshotContent },
         DeleteSnapshot { id: SnapshotId },

@@ -66,8 +66,7 @@ fn eventful(version: u32) -> Ledger {
         limit_bytes: None,
         parameters: parameters(),
         source: Some(Source::Volume(volume(V))),
-        appliance: Default::default(),
-    });
+        appliance: Default::default(), tenant: None });
     ledger.create("pvc-gone", 1);
     ledger.apply(Command::DeleteVolume { volume: volume("pvc-gone"), claim: None });
     let finding = Some(Finding { severity: Severity::Error, message: "m".to_owned() });
@@ -289,8 +288,7 @@ fn twins(mode: AttachmentMode, parameters: VolumeParameters, appliance: &str) ->
         limit_bytes: None,
         parameters: parameters.clone(),
         source,
-        appliance: ApplianceName::parse(appliance).unwrap(),
-    };
+        appliance: ApplianceName::parse(appliance).unwrap(), tenant: None };
     let (id, volumes) = (SnapshotId::parse("s").unwrap(), [volume("v")].into());
     [
         publish(None, false),

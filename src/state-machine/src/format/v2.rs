@@ -91,7 +91,8 @@ frozen! {
         force_detached: ForceDetached,
         created_at: LedgerTime,
         history: VecDeque<Record>,
-    } added { appliance, last_vm, former_claim } derived { source, is_pristine, departures };
+    } added { appliance, last_vm, former_claim, tenant, former_ids, replacement, last_replacement, was_replaced }
+      derived { source, is_pristine, departures };
 
     struct VolumeParameters {
         volume_path: AppliancePath,

@@ -103,7 +103,7 @@ frozen! {
         phase: SnapshotPhase,
         generation: Generation,
         problem: Option<Problem>,
-    } added { appliance, reserved_percent };
+    } added { appliance, reserved_percent, trash_seconds };
 
     struct SnapshotContent { sizes: BTreeMap<VolumeId, ByteSize>, taken_at_ms: u64 };
 

@@ -23,7 +23,8 @@ frozen! {
             source: Source,
             #[serde(default, skip_serializing_if = "is_default")]
             appliance: ApplianceName,
-        } as { CreateVolume { id, name, required, limit_bytes, parameters, source: Some(source), appliance } },
+        } added { tenant }
+            as { CreateVolume { id, name, required, limit_bytes, parameters, source: Some(source), appliance, tenant } },
         PublishExported { volume: VolumeId, node: NodeId, mode: AttachmentMode, observed: Observed, exported: Generation }
             as { Publish { volume, node, mode, observed, exported: Some(exported), is_returning: false } },
         PublishReturning { volume: VolumeId, node: NodeId, mode: AttachmentMode, observed: Observed }

@@ -52,8 +52,7 @@ fn create() -> Command {
         limit_bytes: None,
         parameters: parameters(),
         source: None,
-        appliance: Default::default(),
-    }
+        appliance: Default::default(), tenant: None }
 }
 
 fn expand() -> Command {

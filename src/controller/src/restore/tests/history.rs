@@ -134,8 +134,7 @@ fn request(Cluster { ledger, states, .. }: &Cluster, random: &mut TestRng) -> Co
             limit_bytes: None,
             parameters,
             source,
-            appliance,
-        };
+            appliance, tenant: None };
     };
     let node = NodeId::parse(NODES[below(2) as usize]).unwrap();
     match below(8) {
