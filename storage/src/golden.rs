@@ -177,7 +177,9 @@ fn ledger_commands() -> Vec<Command> {
             limit_bytes: Some(1 << 30),
             parameters: parameters(),
             source: None,
-            appliance: Default::default(), tenant: None },
+            appliance: Default::default(),
+            tenant: None,
+        },
         Command::OperationFailed {
             volume: volume.clone(),
             generation: generation(1),
@@ -300,7 +302,9 @@ fn copy_commands(version: u32) -> Vec<Command> {
         limit_bytes: None,
         parameters: parameters(),
         source: Some(source),
-        appliance: Default::default(), tenant: None };
+        appliance: Default::default(),
+        tenant: None,
+    };
     commands.extend((2..=4).map(|number| Command::CreateSnapshot {
         id: id(number),
         volumes: [volume()].into(),
@@ -451,6 +455,56 @@ fn results_of_migrations_of_cluster_version_9() {
     let ended = state.ended_migrations().iter().map(|ended| (ended.is_reaped, ended.awaited.is_some()));
     assert_eq!(Vec::from_iter(ended), [(true, true), (false, false)]);
     assert_eq!(state.volume(&volume()).unwrap().migration.as_ref().unwrap().result, Some(VmResult::Migrated));
+}
+
+#[test]
+fn replacements_of_cluster_version_9() {
+    use state_machine::{NewData, ReplacementResult, Tenant, WantedData};
+    let mut commands = vec![
+        Command::SetClusterVersion { version: 9 },
+        Command::SetApplianceCuts { enabled: true, appliance: Default::default() },
+    ];
+    commands.extend(ledger_commands().into_iter().take_while(|one| !matches!(one, Command::Publish { .. })));
+    for command in &mut commands {
+        if let Command::CreateVolume { tenant, parameters, .. } = command {
+            *tenant = Some(Box::new(Tenant { namespace: "shop".to_owned(), is_urgent: true }));
+            parameters.trash_seconds = Some(60);
+        }
+    }
+    let id = SnapshotId::parse("snapshot-1").unwrap();
+    let content =
+        SnapshotContent { sizes: [(volume(), ByteSize::at_least(1).unwrap())].into(), taken_at_ms: 1 };
+    commands.push(Command::AdoptSnapshot { id: id.clone(), content, appliance: Default::default() });
+    let begin = |source: NewData| {
+        let former_ids = vec![VolumeId::parse("pvc-0").unwrap()];
+        let wanted = WantedData { source, is_undo: true, of_any_volume: true, former_ids };
+        Command::BeginReplacement { volumes: [(volume(), wanted)].into(), seed: 5 }
+    };
+    let step = |number, result| Command::ReplacementStepped {
+        volume: volume(),
+        generation: Generation(number),
+        result,
+    };
+    let entry = || NewData::Entry(VolumeId::parse("pvc-2").unwrap());
+    let full = Problem { kind: ProblemKind::Full, message: "full".to_owned() };
+    commands.extend([
+        Command::RaiseEpoch { epoch: 1 },
+        begin(NewData::Snapshot(id)),
+        step((1 << 32) + 1, ReplacementResult::Prepared),
+        step((1 << 32) + 1, ReplacementResult::Finished),
+        begin(entry()),
+        step((1 << 32) + 2, ReplacementResult::Refused(full)),
+        step((1 << 32) + 2, ReplacementResult::Abandoned),
+        begin(entry()),
+        Command::GiveUpReplacement {
+            volume: volume(),
+            generation: Generation((1 << 32) + 3),
+            by: "ann".to_owned(),
+        },
+    ]);
+    let state = assert_hashes(commands, "LOGHASH", "STATEHASH");
+    let replaced = state.volume(&volume()).unwrap();
+    assert!(replaced.last_replacement.is_some() && replaced.replacement.as_ref().unwrap().failure.is_some());
 }
 
 /// Checks the hashes of the encoded log and of the state that it gives, and returns that state.

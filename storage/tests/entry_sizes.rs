@@ -11,9 +11,9 @@ use openraft::storage::{RaftLogReader, RaftLogStorage, RaftSnapshotBuilder};
 use state_machine::{
     AccessMode, AccessType, AppliancePath, AttachmentMode, BootId, ByteSize, Command, Entry, FsType,
     Generation, HostAddress, LedgerTime, MAX_MKFS_OPTIONS_BYTES, MAX_NODE_ID_BYTES, MAX_NQN_BYTES,
-    MAX_PATH_BYTES, MAX_TEXT_CHARS, MAX_VOLUME_ID_BYTES, MigratingVm, MigrationId, MkfsOptions, NodeId,
-    NodeMoment, Nqn, Observed, OffProof, Problem, ProblemKind, ReapDecision, VolumeId, VolumeName,
-    VolumeParameters, MAX_REPLACED_VOLUMES, NewData, ReplacementResult, Tenant, WantedData,
+    MAX_PATH_BYTES, MAX_REPLACED_VOLUMES, MAX_TEXT_CHARS, MAX_VOLUME_ID_BYTES, MigratingVm, MigrationId,
+    MkfsOptions, NewData, NodeId, NodeMoment, Nqn, Observed, OffProof, Problem, ProblemKind, ReapDecision,
+    ReplacementResult, Tenant, VolumeId, VolumeName, VolumeParameters, WantedData,
 };
 use storage::check_entry_size;
 use tempfile::tempdir;
@@ -67,7 +67,7 @@ fn largest_replacement() -> Command {
     let volumes = (0..MAX_REPLACED_VOLUMES).map(|number| {
         let source = NewData::Entry(id(format!("entry-{number}")));
         let former_ids = vec![id(format!("former-{number}"))];
-        (id(format!("volume-{number}")), WantedData { source, is_undo: false, former_ids })
+        (id(format!("volume-{number}")), WantedData { former_ids, ..source.into() })
     });
     Command::BeginReplacement { volumes: volumes.collect(), seed: u64::MAX }
 }
@@ -132,9 +132,15 @@ fn longest_commands() -> Vec<Command> {
             limit_bytes: Some(u64::MAX),
             parameters,
             source: None,
-            appliance: Default::default(), tenant: Some(Box::new(Tenant { namespace: label(), is_urgent: true })) },
+            appliance: Default::default(),
+            tenant: Some(Box::new(Tenant { namespace: label(), is_urgent: true })),
+        },
         largest_replacement(),
-        Command::ReplacementStepped { volume: of(), generation, result: ReplacementResult::Refused(problem.clone()) },
+        Command::ReplacementStepped {
+            volume: of(),
+            generation,
+            result: ReplacementResult::Refused(problem.clone()),
+        },
         Command::OperationFailed { volume: of(), generation, problem: problem.clone() },
         Command::OperationAbandoned { volume: of(), generation, problem: problem.clone() },
         Command::GrantFailed { volume: of(), node: node.clone(), generation, problem },

@@ -156,7 +156,7 @@ impl Core {
         runner.in_each_term("sessions", sessions.clone());
         runner.on_all_appliances(
             "executor",
-            executor::Shell::new(replica.clone(), &appliances, runner.supervisor()),
+            executor::Shell::new(replica.clone(), observer.clone(), &appliances, runner.supervisor()),
         );
         let reaper = reaper::Shell {
             replica: replica.clone(),

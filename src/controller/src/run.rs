@@ -138,6 +138,12 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         let admission = Admission { replica: replica.clone(), sessions: core.leader.sessions.clone() };
         runner.on_appliance("admission", appliance, admission);
     }
+    if let Some(client) = kubernetes.client.clone().filter(|_| core.service.can_copy()) {
+        let (observer, replica) = (kubernetes.observer.clone(), replica.clone());
+        runner.always("notes on volumes", async move {
+            observer.keep_notes(&client, || replica.status().leads()).await
+        });
+    }
     let operator = OperatorService {
         replica: replica.clone(),
         orphans: core.orphans.clone(),

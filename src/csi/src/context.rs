@@ -25,6 +25,7 @@ mod keys {
     pub(super) const NVME_NQN: &str = "nvme_nqn";
     pub(super) const FS_TYPE: &str = "fs_type";
     pub(super) const GENERATION: &str = "generation";
+    pub(super) const WAS_REPLACED: &str = "was_replaced";
 }
 
 /// Kubernetes' own keys may have any value, for example tokens of a ServiceAccount. They are not checked.
@@ -143,6 +144,8 @@ pub struct PublishContext {
     pub fs_type: FsType,
     /// The attachment's generation.
     pub generation: Generation,
+    /// The volume was rolled back, so its file system may be smaller than it.
+    pub was_replaced: bool,
 }
 
 impl PublishContext {
@@ -155,8 +158,10 @@ impl PublishContext {
             (keys::FS_TYPE, self.fs_type.as_str().to_owned()),
             (keys::GENERATION, self.generation.to_string()),
         ]
+        .into_iter()
+        .chain(self.was_replaced.then(|| (keys::WAS_REPLACED, true.to_string())))
         .map(|(key, value)| (key.to_owned(), value))
-        .into()
+        .collect()
     }
 
     pub(crate) fn parse(
@@ -165,6 +170,7 @@ impl PublishContext {
         volume: &VolumeId,
     ) -> Result<Self, RequestError> {
         let (mut address, mut port, mut nqn, mut fs_type, mut generation) = (None, None, None, None, None);
+        let mut was_replaced = false;
         for (key, value) in map {
             let value_field = entry(field, key)?;
             match key.as_str() {
@@ -176,6 +182,7 @@ impl PublishContext {
                     fs_type = Some(FsType::parse(value).ok_or_else(refused)?);
                 }
                 keys::GENERATION => generation = Some(Generation(number(&value_field, value, 1, u64::MAX)?)),
+                keys::WAS_REPLACED => was_replaced = flag(&value_field, value)?,
                 _ => ignore(&value_field, key, value)?,
             }
         }
@@ -186,6 +193,7 @@ impl PublishContext {
             nvme_nqn: nqn.ok_or_else(|| missing(keys::NVME_NQN))?,
             fs_type: fs_type.ok_or_else(|| missing(keys::FS_TYPE))?,
             generation: generation.ok_or_else(|| missing(keys::GENERATION))?,
+            was_replaced,
         })
     }
 }
@@ -234,7 +242,14 @@ mod tests {
 
     fn published(generation: u64, nvme_port: u16, fs_type: FsType) -> PublishContext {
         let generation = Generation(generation);
-        PublishContext { nvme_address: address("192.0.2.1"), nvme_port, nvme_nqn: nqn(), fs_type, generation }
+        PublishContext {
+            nvme_address: address("192.0.2.1"),
+            nvme_port,
+            nvme_nqn: nqn(),
+            fs_type,
+            generation,
+            was_replaced: generation.0.is_multiple_of(2),
+        }
     }
 
     #[test]

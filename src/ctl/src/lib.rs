@@ -17,6 +17,7 @@ mod pair;
 mod recover;
 mod render;
 mod replicas;
+mod rollback;
 mod select;
 mod snapshots;
 mod status;
@@ -109,11 +110,16 @@ enum Action {
     Recover(dead_node::Recover),
     /// Show the servers of a mirrored pair, or change its primary
     Pair(pair::PairArguments),
-    /// Remove a deleted volume from the trash for good
+    /// Give detached volumes the data of snapshots or of entries of the trash: all of them or none. The trash keeps what they had
+    Rollback(rollback::Rollback),
+    /// Remove an entry from the trash for good
     Purge(trash::Purge),
     /// Started by `kubectl rds undelete`, which also makes the claim
     #[command(hide = true)]
     UndeleteVolume(trash::Undeletion),
+    /// Started by `kubectl rds undelete`, which also makes the VolumeSnapshot
+    #[command(hide = true)]
+    UndeleteSnapshot(trash::SnapshotUndeletion),
     /// Write a backup of the ledger to a file
     Backup(recover::Backup),
     /// Load a backup into a new cluster with an empty ledger
@@ -247,6 +253,8 @@ async fn run_action(
         Action::Pair(pair) => pair.run(access, deadline, output).await,
         Action::Purge(purge) => purge.run(access, deadline, output).await,
         Action::UndeleteVolume(undeletion) => undeletion.run(access, deadline).await,
+        Action::UndeleteSnapshot(undeletion) => undeletion.run(access, deadline).await,
+        Action::Rollback(rollback) => rollback.run(access, deadline, output).await,
         Action::Backup(backup) => backup.run(access, deadline).await,
         Action::Restore(restore) => {
             format_as(output, &restore.run(access, deadline).await?, recover::render_restore)

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use clap::Args;
 use commands::Failure;
-use proto::operator::v1::{Names, Volume};
+use proto::operator::v1::{Names, SnapshotNames, Volume};
 use state_machine::VolumeId;
 
 use super::Access;
@@ -42,6 +42,13 @@ impl Selection {
             }
         };
         self.namespace.as_deref().is_none_or(is_in) && self.name.as_deref().is_none_or(has_name)
+    }
+
+    /// By the name of a VolumeSnapshot, or of its VirtualMachineSnapshot.
+    pub(super) fn has_snapshot(&self, names: Option<&SnapshotNames>) -> bool {
+        let Some(SnapshotNames { namespace, name, vm_snapshot, .. }) = names.cloned() else { return false };
+        let vms = Vec::from_iter(Some(vm_snapshot).filter(|name| !name.is_empty()));
+        self.has("", Some(&Names { namespace, claim: name, vms }))
     }
 
     /// What a list of `noun`s prints if it has no rows.
@@ -133,6 +140,18 @@ pub(super) fn claim(names: Option<&Names>) -> String {
     names.map(|names| format!("{}/{}", names.namespace, names.claim)).unwrap_or_default()
 }
 
+pub(super) fn snapshot(names: Option<&SnapshotNames>) -> String {
+    match names {
+        None => String::new(),
+        Some(SnapshotNames { namespace, name, vm_snapshot, .. }) if vm_snapshot.is_empty() => {
+            format!("{namespace}/{name}")
+        }
+        Some(SnapshotNames { namespace, name, vm_snapshot, .. }) => {
+            format!("{namespace}/{name} (of {vm_snapshot})")
+        }
+    }
+}
+
 pub(super) fn vms(names: Option<&Names>) -> String {
     names.map(|names| names.vms.join(", ")).unwrap_or_default()
 }
@@ -181,6 +200,16 @@ mod tests {
             ("shop/root", Some("test"), None),
         ] {
             assert_eq!(choose(name, namespace), Ok(expected.map(str::to_owned)), "{name} in {namespace:?}");
+        }
+    }
+
+    #[test]
+    fn a_snapshot_is_selected_by_its_own_name_or_that_of_its_vm_snapshot() {
+        let [namespace, name, vm_snapshot] = ["shop", "part", "whole"].map(str::to_owned);
+        let names = SnapshotNames { namespace, name, vm_snapshot, ..SnapshotNames::default() };
+        for (name, expected) in [("part", true), ("shop/whole", true), ("test/part", false), ("par", false)] {
+            let selection = Selection { name: Some(name.to_owned()), namespace: None };
+            assert_eq!(selection.has_snapshot(Some(&names)), expected, "{name}");
         }
     }
 

@@ -48,7 +48,7 @@ pub(super) enum View {
         #[arg(long)]
         history: bool,
     },
-    /// List snapshots with the space that is set aside for them
+    /// List snapshots with their names in Kubernetes, and the space that deleting each would free
     Snapshots(Selection),
     /// List running and recent migrations, with their outcome and the evidence for it
     Migrations(Selection),
@@ -56,8 +56,14 @@ pub(super) enum View {
     Nodes,
     /// Measure the I/O of the connected volumes for a second, and list the busiest first
     Top(Selection),
-    /// List the deleted volumes that `kubectl rds undelete` can bring back
-    Trash(Selection),
+    /// List the deleted volumes and snapshots that `kubectl rds undelete` can bring back, and the data from before rollbacks
+    Trash {
+        #[command(flatten)]
+        selection: Selection,
+        /// Only the entry with this ID; with `-o json`, also what is kept of its objects in Kubernetes
+        #[arg(long, value_name = "ENTRY", conflicts_with = "name")]
+        details: Option<String>,
+    },
     /// List orphaned volumes and snapshots in the pools, and which of them will be removed
     Orphans,
     /// List KubeVirt attachment pods that cannot be deleted yet, because nothing else holds their volumes
@@ -111,9 +117,7 @@ impl View {
             Self::Snapshots(selection) => {
                 let list = async |client: &mut Client| client.list_snapshots(ListSnapshotsRequest {}).await;
                 let mut reply = any_replica(access, deadline, list).await?;
-                reply
-                    .snapshots
-                    .retain(|snapshot| selection.has(&snapshot.volume_id, snapshot.names.as_ref()));
+                reply.snapshots.retain(|snapshot| snapshots::is_selected(snapshot, selection));
                 format_as(output, &reply, |reply| snapshots::render(reply, selection))
             }
             Self::Migrations(selection) => {
@@ -134,11 +138,11 @@ impl View {
                     top::render(top, selection)
                 })
             }
-            Self::Trash(selection) => {
-                format_as(output, &trash::list(selection, access, deadline).await?, |reply| {
-                    trash::render(reply, selection)
-                })
-            }
+            Self::Trash { selection, details } => format_as(
+                output,
+                &trash::list(selection, details.as_deref(), access, deadline).await?,
+                |reply| trash::render(reply, selection),
+            ),
             Self::Orphans => {
                 let list = async |client: &mut Client| client.list_orphans(ListOrphansRequest {}).await;
                 format_as(output, &any_replica(access, deadline, list).await?, orphans::render)

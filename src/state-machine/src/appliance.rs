@@ -167,7 +167,16 @@ mod tests {
         let parameters = VolumeParameters { nvme_address: HostAddress::parse(on).unwrap(), ..parameters() };
         let (id, appliance, required, limit_bytes) = (volume(id), name(on), size(1), None);
         let name = id.to_name();
-        ledger.apply(Command::CreateVolume { id, name, required, limit_bytes, parameters, source, appliance, tenant: None })
+        ledger.apply(Command::CreateVolume {
+            id,
+            name,
+            required,
+            limit_bytes,
+            parameters,
+            source,
+            appliance,
+            tenant: None,
+        })
     }
 
     #[test]

@@ -18,8 +18,8 @@ use crate::pool::Topic;
 use crate::replacement::{ReplacementResult, WantedData};
 use crate::state::State;
 use crate::version::{
-    IMPORT_VERSION, IO_LIMITS_VERSION, NAMED_ONLY_VERSION, NAMED_VERSION, POOL_VERSION, REPLACEMENT_VERSION, TRASH_VERSION,
-    VERSION_6, VM_RESULT_VERSION,
+    IMPORT_VERSION, IO_LIMITS_VERSION, NAMED_ONLY_VERSION, NAMED_VERSION, POOL_VERSION, REPLACEMENT_VERSION,
+    TRASH_VERSION, VERSION_6, VM_RESULT_VERSION,
 };
 use crate::volume::{LedgerTime, Problem, Tenant, Volume};
 

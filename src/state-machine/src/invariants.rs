@@ -84,8 +84,10 @@ impl State {
             Finishing | Finished => (Finishing, Finished),
             Abandoning => (Abandoning, Abandoning),
         };
-        let stages = Vec::from_iter(self.replaced_together(volume.generation).filter_map(Volume::replacement_stage));
-        let are_in_step = stages.contains(&working) && stages.iter().all(|one| [working, waiting].contains(one));
+        let stages =
+            Vec::from_iter(self.replaced_together(volume.generation).filter_map(Volume::replacement_stage));
+        let are_in_step =
+            stages.contains(&working) && stages.iter().all(|one| [working, waiting].contains(one));
         (!are_in_step).then_some("the volumes of its replacement are out of step")
     }
 

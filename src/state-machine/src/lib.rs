@@ -45,7 +45,9 @@ pub use migration::{
     ReapDecision,
 };
 pub use observed::{Observed, OffProof};
-pub use plan::{ReplacementAction, SnapshotStep, SnapshotStepKind, Step, StepKind, Subject, VolumeStep, plan};
+pub use plan::{
+    ReplacementAction, SnapshotStep, SnapshotStepKind, Step, StepKind, Subject, VolumeStep, plan,
+};
 pub use pool::Topic;
 pub use replacement::{
     MAX_FORMER_IDS, MAX_REPLACED_VOLUMES, NewData, Replacement, ReplacementNeed, ReplacementResult,

@@ -194,7 +194,8 @@ fn snapshot_step(state: &State, snapshot: &Snapshot) -> Option<Step> {
     let mut trash_seconds = Some(0);
     if state.cluster_version() >= REPLACEMENT_VERSION {
         // A snapshot from before that version has no time of its own.
-        trash_seconds = snapshot.trash_seconds.or_else(|| state.trash_seconds_of(snapshot.content.sizes.keys()));
+        trash_seconds =
+            snapshot.trash_seconds.or_else(|| state.trash_seconds_of(snapshot.content.sizes.keys()));
     }
     let kind = match snapshot.phase {
         SnapshotPhase::Creating if state.only_adopts(snapshot.generation) => SnapshotStepKind::Adopt,
@@ -243,7 +244,8 @@ fn steps_of(state: &State, volume: &Volume) -> Vec<VolumeStep> {
         parameters: volume.parameters.clone(),
         size: volume.size,
         problem: problem.clone(),
-        label: matches!(kind, StepKind::Delete | StepKind::Replace { .. }).then(|| volume.trash_label().into()),
+        label: matches!(kind, StepKind::Delete | StepKind::Replace { .. })
+            .then(|| volume.trash_label().into()),
         tenant: volume.tenant.clone(),
         kind,
     };
@@ -303,7 +305,12 @@ fn replacement_step(state: &State, volume: &Volume, stage: ReplacementStage) -> 
         NewData::Snapshot(id) => state.image_of(&Source::Snapshot(id.clone())),
         NewData::Entry(_) => None,
     };
-    Some(StepKind::Replace { action, source: running.wanted.source.clone(), image, kept: running.kept.clone() })
+    Some(StepKind::Replace {
+        action,
+        source: running.wanted.source.clone(),
+        image,
+        kept: running.kept.clone(),
+    })
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use types::{Generation, SnapshotId, VolumeId, is_default};
+use types::{Generation, RollbackMark, SnapshotId, VolumeId, is_default};
 
 use crate::history::Fact;
 use crate::state::{OperationStatus, State};
@@ -43,9 +43,18 @@ pub struct WantedData {
     /// The source is what the volume had before its last replacement.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_undo: bool,
+    /// A snapshot of another volume will do.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub of_any_volume: bool,
     /// The IDs under which the source was a volume. Their snapshots become this volume's own.
     #[serde(default, skip_serializing_if = "is_default")]
     pub former_ids: Vec<VolumeId>,
+}
+
+impl From<NewData> for WantedData {
+    fn from(source: NewData) -> Self {
+        Self { source, is_undo: false, of_any_volume: false, former_ids: Vec::new() }
+    }
 }
 
 /// One volume's part of a replacement.
@@ -56,6 +65,8 @@ pub struct Replacement {
     pub generation: Generation,
     /// The entry of the trash that gets the volume's previous data.
     pub kept: VolumeId,
+    /// For that entry's label.
+    pub mark: RollbackMark,
     /// Why it is being abandoned.
     #[serde(default, skip_serializing_if = "is_default")]
     pub failure: Option<Problem>,

@@ -105,7 +105,9 @@ impl Ledger {
             limit_bytes: None,
             parameters: parameters(),
             source: None,
-            appliance: Default::default(), tenant: None })
+            appliance: Default::default(),
+            tenant: None,
+        })
     }
 
     pub(crate) fn created(&mut self, id: &str, generation: Generation) {

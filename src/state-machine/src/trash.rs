@@ -22,6 +22,7 @@ impl Volume {
             former_ids: self.former_ids.clone(),
             is_superseded: false,
             snapshots: Default::default(),
+            rollback: self.replacement.as_ref().map(|running| running.mark.clone()),
         }
     }
 

@@ -8,10 +8,11 @@ use proptest::prelude::*;
 use state_machine::{
     AccessMode, AccessType, AppliancePath, AttachmentMode, AttachmentPhase, BootId, ByteSize,
     CLUSTER_VERSION, Command, Connection, CutReason, Entry, Fact, FsType, Generation, HostAddress, InLayout,
-    Layout, LedgerTime, MigrationId, MigrationPhase, NodeId, NodeMoment, Nqn, Observed, OffProof, Problem,
-    ProblemKind, ReapDecision, Refusal, Response, Snapshot, SnapshotId, SnapshotPhase, SnapshotStep,
-    SnapshotStepKind, Source, State, Step, Subject, VM_RESULT_VERSION, VmResult, VmiObservation, VolumeId,
-    VolumeName, VolumeParameters, plan, NewData, REPLACEMENT_VERSION, ReplacementAction, ReplacementResult, WantedData,
+    Layout, LedgerTime, MigrationId, MigrationPhase, NewData, NodeId, NodeMoment, Nqn, Observed, OffProof,
+    Problem, ProblemKind, REPLACEMENT_VERSION, ReapDecision, Refusal, ReplacementAction, ReplacementResult,
+    Response, Snapshot, SnapshotId, SnapshotPhase, SnapshotStep, SnapshotStepKind, Source, State, Step,
+    Subject, VM_RESULT_VERSION, VmResult, VmiObservation, VolumeId, VolumeName, VolumeParameters, WantedData,
+    plan,
 };
 
 const VOLUMES: [&str; 2] =
@@ -204,7 +205,9 @@ fn resolve(draft: Draft, state: &State, moment_ns: u64) -> Command {
             limit_bytes: None,
             parameters: parameters(),
             source: None,
-            appliance: Default::default(), tenant: None },
+            appliance: Default::default(),
+            tenant: None,
+        },
         Draft::Expand { volume: v, gibibytes } => {
             Command::ExpandVolume { volume: volume(v), required: size(gibibytes), limit_bytes: None }
         }
@@ -325,7 +328,9 @@ fn copy(v: usize, what: usize) -> Command {
         limit_bytes: None,
         parameters: parameters(),
         source: Some(source),
-        appliance: Default::default(), tenant: None }
+        appliance: Default::default(),
+        tenant: None,
+    }
 }
 
 fn replace(state: &State, v: usize, what: usize) -> Command {
@@ -342,7 +347,7 @@ fn replace(state: &State, v: usize, what: usize) -> Command {
         3 => vec![entry(v)],
         _ => vec![entry(0), entry(1)],
     };
-    let wanted = |(v, source)| (volume(v), WantedData { source, is_undo: false, former_ids: Vec::new() });
+    let wanted = |(v, source): (usize, NewData)| (volume(v), WantedData::from(source));
     Command::BeginReplacement { volumes: sources.into_iter().map(wanted).collect(), seed: 1 }
 }
 
@@ -532,11 +537,20 @@ fn check_snapshots(before: &State, after: &State, command: &Command) {
 /// Unless an operator gives up, the volumes of a replacement get their new data in one entry, and each held one has a way on.
 fn check_replacements(before: &State, after: &State, command: &Command) {
     let has_new_data = |old: &state_machine::Volume| {
-        after.volume(&old.id).unwrap().last_replacement.as_ref().is_some_and(|last| last.generation == old.generation)
+        after
+            .volume(&old.id)
+            .unwrap()
+            .last_replacement
+            .as_ref()
+            .is_some_and(|last| last.generation == old.generation)
     };
     for old in before.volumes().values().filter(|volume| volume.replacement.is_some()) {
-        let is_alike = before.replaced_together(old.generation).all(|other| has_new_data(other) == has_new_data(old));
-        assert!(is_alike || matches!(command, Command::GiveUpReplacement { .. }), "{command:?} replaced a part");
+        let is_alike =
+            before.replaced_together(old.generation).all(|other| has_new_data(other) == has_new_data(old));
+        assert!(
+            is_alike || matches!(command, Command::GiveUpReplacement { .. }),
+            "{command:?} replaced a part"
+        );
     }
     let steps = plan(after);
     for held in after.volumes().values().filter(|volume| volume.replacement.is_some()) {

@@ -165,6 +165,8 @@ pub struct KubernetesConfig {
     pub enabled: bool,
     /// Attach the volumes of one VM one after the other.
     pub one_publish_per_vm: bool,
+    /// The namespace with the CronJobs of the snapshot schedules. Without it, a missed run is not noticed.
+    pub schedules_namespace: Option<String>,
     /// For tests: watch a simulated API server instead of the cluster, as `http://host:port`, without
     /// credentials.
     pub simulated_api_server: Option<String>,

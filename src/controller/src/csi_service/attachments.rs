@@ -58,7 +58,7 @@ impl PublishError {
 /// The progress of a new attachment.
 enum Grant {
     /// The appliance exports the volume to the node.
-    Granted { parameters: VolumeParameters, has_own_export: bool },
+    Granted { parameters: VolumeParameters, has_own_export: bool, was_replaced: bool },
     /// The export failed, and the leader retries it.
     Retrying(Problem),
     /// The attachment was revoked or replaced.
@@ -97,9 +97,11 @@ impl ControllerService {
         let mode = wanted.mode(class_fs_type);
         self.follow_address(wanted, deadline).await?;
         let (generation, index) = self.propose_publish(id, node, mode, deadline).await?;
-        let (parameters, has_own_export) =
+        let (parameters, has_own_export, was_replaced) =
             match self.await_grant(id, node, generation, index, deadline).await? {
-                Some(Grant::Granted { parameters, has_own_export }) => (parameters, has_own_export),
+                Some(Grant::Granted { parameters, has_own_export, was_replaced }) => {
+                    (parameters, has_own_export, was_replaced)
+                }
                 Some(Grant::Retrying(problem)) => return Err(status::of_problem(&problem).into()),
                 Some(Grant::Gone) => {
                     return Err(Status::aborted(format!(
@@ -127,6 +129,7 @@ impl ControllerService {
             nvme_nqn: self.attachment_nqn(id, generation, has_own_export)?,
             fs_type,
             generation,
+            was_replaced,
         };
         Ok(v1::ControllerPublishVolumeResponse { publish_context: context.to_map() })
     }
@@ -428,6 +431,7 @@ fn granted(state: &State, volume: &Volume) -> Grant {
     Grant::Granted {
         parameters: volume.parameters.clone(),
         has_own_export: state.is_freed_by_cuts(&volume.id),
+        was_replaced: volume.was_replaced,
     }
 }
 

@@ -40,7 +40,9 @@ mod tests {
             limit_bytes: None,
             parameters: VolumeParameters::with_defaults(path, address, 4420),
             source: None,
-            appliance: Default::default(), tenant: None };
+            appliance: Default::default(),
+            tenant: None,
+        };
         let mut state = State::default();
         state.apply(Entry { at: state.clock(), command });
         check_room(&state, &Subject::Volume(id("a")), 1).unwrap();

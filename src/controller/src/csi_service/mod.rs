@@ -14,10 +14,13 @@ mod lost_snapshots;
 mod observation;
 mod placement;
 mod queries;
+mod rollback;
 mod second_node;
 mod snapshots;
 pub(crate) mod status;
+pub(crate) mod tenant;
 mod trash;
+mod trash_list;
 mod volumes;
 mod wait;
 
@@ -42,6 +45,7 @@ use crate::pools::{Appliance, Appliances};
 pub(crate) use attachments::{await_recorded_grant, unconfirmed_cut};
 pub use ledger_limit::MAX_VOLUMES;
 pub(crate) use second_node::refusal_beside_holder;
+pub(crate) use trash_list::names_of_entry;
 pub(crate) use wait::wait_for;
 
 #[derive(Clone)]

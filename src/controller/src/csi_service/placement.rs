@@ -19,6 +19,7 @@ use tonic::Status;
 
 use super::ControllerService;
 use super::snapshots::CANNOT_COPY;
+use super::tenant::{held_bytes, offered_bytes, urgent_room_bytes};
 use crate::csi_service::status;
 use crate::pools::appliance::OPTIONAL_READ_TIMEOUT;
 use crate::pools::choices::{Choice, Chooser};
@@ -47,18 +48,42 @@ struct Rank {
     /// The position among the preferred topologies.
     place: usize,
     is_risky: bool,
+    takes_held_entries: bool,
+    takes_entries: bool,
     room_bytes: Reverse<u64>,
 }
 
+#[derive(Debug, Clone, Copy)]
+struct Need {
+    bytes: u64,
+    is_preallocated: bool,
+    is_urgent: bool,
+}
+
+impl Need {
+    fn fits(self, capacity: Capacity) -> bool {
+        self.bytes <= capacity.room_bytes(self.is_preallocated)
+            || self.is_urgent && self.bytes <= urgent_room_bytes(capacity, self.is_preallocated)
+    }
+}
+
 impl Rank {
-    fn of(capacity: Capacity, bytes: u64, is_preallocated: bool, place: usize, has_refused: bool) -> Self {
-        let room_bytes = capacity.room_bytes(is_preallocated);
-        let fits = bytes <= room_bytes;
+    fn of(capacity: Capacity, need: Need, place: usize, has_refused: bool) -> Self {
+        let Need { bytes, is_preallocated, .. } = need;
+        let fits = need.fits(capacity);
+        let beside_trash = capacity.room_beside_trash_bytes(is_preallocated);
+        let beside_held = capacity.room_bytes(is_preallocated);
+        // So the refusal comes from a pool in which a purge would help, and names its entries.
+        let without_trash = urgent_room_bytes(capacity, is_preallocated);
+        let room_bytes =
+            [beside_trash, beside_held].into_iter().find(|room| bytes <= *room).unwrap_or(without_trash);
         Self {
             is_too_small: !fits,
             has_refused: fits && has_refused,
             place: if fits { place } else { 0 },
             is_risky: fits && capacity.is_risky_for(bytes),
+            takes_held_entries: bytes > beside_held,
+            takes_entries: bytes > beside_trash,
             room_bytes: Reverse(room_bytes),
         }
     }
@@ -113,6 +138,8 @@ impl ControllerService {
         let preferred = requirement.map(|requirement| &requirement.preferred[..]).unwrap_or_default();
         let takes_space = !(wanted.parameters.is_read_only || pools.is_decided);
         let bytes = if takes_space { wanted.size.required.bytes() } else { 0 };
+        let need =
+            Need { bytes, is_preallocated: wanted.parameters.is_preallocated, is_urgent: pools.is_urgent };
         let chooser = self.appliances.choices.lock();
         if let Some(same) = pools.left.iter().find(|one| chooser.has_chosen(&wanted.volume, &one.name)) {
             return Ok((same, chooser.choose(&wanted.volume, &same.name, 0)));
@@ -120,13 +147,7 @@ impl ControllerService {
         let rank = |one: &Appliance, ledger: &State| {
             let place = preferred.iter().take_while(|it| !one.topology.is_reached_from(it)).count();
             let has_refused = ledger.has_abandoned_creation(&wanted.volume, &one.name);
-            Some(Rank::of(
-                capacity(one, ledger, &chooser)?,
-                bytes,
-                wanted.parameters.is_preallocated,
-                place,
-                has_refused,
-            ))
+            Some(Rank::of(capacity(one, ledger, &chooser)?, need, place, has_refused))
         };
         let best = match pools.left[..] {
             [only] => Some(only),
@@ -153,10 +174,12 @@ impl ControllerService {
     ) -> bool {
         pools.keep("has refused, too", |one| one.name != refused_by.name);
         self.await_measurements(pools, deadline).await;
+        let is_preallocated = wanted.parameters.is_preallocated;
+        let need = Need { bytes: wanted.size.required.bytes(), is_preallocated, is_urgent: pools.is_urgent };
         for one in pools.left.clone() {
-            let why = match self.room_bytes(one, wanted.parameters.is_preallocated) {
-                Some(bytes) if bytes >= wanted.size.required.bytes() => continue,
-                Some(bytes) => format!("room for {}", units::rounded_size(bytes)),
+            let why = match self.present_capacity(one) {
+                Some(capacity) if need.fits(capacity) => continue,
+                Some(capacity) => describe_room(capacity, is_preallocated),
                 None => "no answer, or an error in `kubectl rds status`".to_owned(),
             };
             pools.keep(&why, |other| other.name != one.name);
@@ -207,14 +230,25 @@ impl ControllerService {
         unlisted.map_or(Ok(()), |why| Err(Status::unavailable(why)))
     }
 
-    /// The largest volume that the pool would admit, if that is known.
-    pub(super) fn room_bytes(&self, appliance: &Appliance, is_preallocated: bool) -> Option<u64> {
+    /// What `GetCapacity` reports of the pool, if that is known.
+    pub(super) fn offered_bytes(&self, appliance: &Appliance, is_preallocated: bool) -> Option<u64> {
+        Some(offered_bytes(self.present_capacity(appliance)?, is_preallocated))
+    }
+
+    fn present_capacity(&self, appliance: &Appliance) -> Option<Capacity> {
         let chooser = self.appliances.choices.lock();
-        Some(
-            self.replica
-                .read_local(|ledger| capacity(appliance, ledger, &chooser))?
-                .room_bytes(is_preallocated),
-        )
+        self.replica.read_local(|ledger| capacity(appliance, ledger, &chooser))
+    }
+}
+
+fn describe_room(capacity: Capacity, is_preallocated: bool) -> String {
+    let room = units::rounded_size(capacity.room_bytes(is_preallocated));
+    match held_bytes(capacity) {
+        0 => format!("room for {room}"),
+        held => format!(
+            "room for {room}; the trash holds {}, see `kubectl rds trash` and `purge`",
+            units::rounded_size(held)
+        ),
     }
 }
 
@@ -266,14 +300,35 @@ mod tests {
         for (writable, bytes, is_preallocated, wins) in
             [(800, 10, false, true), (60, 10, false, false), (300, 400, false, false), (800, 10, true, false)]
         {
-            let rank = |capacity| Rank::of(capacity, bytes, is_preallocated, 0, false);
+            let rank =
+                |capacity| Rank::of(capacity, Need { bytes, is_preallocated, is_urgent: false }, 0, false);
             assert_eq!(rank(pool(2_000, writable)) < rank(pool(980, 1_000)), wins, "{writable} {bytes}");
         }
     }
 
     #[test]
     fn a_pool_that_has_refused_comes_after_those_with_room_and_before_the_others() {
-        let rank = |free, has_refused| Rank::of(pool(free, 1_000), 100, false, 0, has_refused);
+        let rank = |free, has_refused| Rank::of(pool(free, 1_000), need(false), 0, has_refused);
         assert!([rank(100, false), rank(900, true), rank(99, true), rank(98, false)].is_sorted());
+    }
+
+    fn need(is_urgent: bool) -> Need {
+        Need { bytes: 100, is_preallocated: false, is_urgent }
+    }
+
+    #[test]
+    fn room_beside_the_trash_comes_first_and_only_an_urgent_volume_fits_into_held_entries() {
+        let with_trash = |free, bytes, held_bytes| {
+            let trash = Some(backend::TrashTotals { bytes, held_bytes, ..Default::default() });
+            Capacity { trash, ..pool(free, 1_000) }
+        };
+        let (beside, old, held, small) =
+            (pool(100, 1_000), with_trash(900, 850, 0), with_trash(0, 950, 950), pool(99, 1_000));
+        for is_urgent in [false, true] {
+            let ranks =
+                [beside, old, held, small].map(|capacity| Rank::of(capacity, need(is_urgent), 0, false));
+            assert!(ranks.is_sorted(), "{ranks:#?}");
+            assert_eq!(ranks.map(|rank| rank.is_too_small), [false, false, !is_urgent, true]);
+        }
     }
 }

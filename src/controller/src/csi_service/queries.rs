@@ -8,7 +8,7 @@ use state_machine::{LedgerTime, Refusal, Volume, VolumePhase};
 use tasks::Instant;
 use tonic::Status;
 
-use super::ControllerService;
+use super::{ControllerService, tenant};
 use crate::csi_service::status;
 
 /// The largest page of a list, so that it fits into one message.
@@ -112,7 +112,7 @@ impl ControllerService {
         // The provisioner asks for one class after the other, so an appliance that hangs must not keep it waiting.
         let is_measured = class.all.len() > 1 || wanted.volume_path == class.first.defaults.volume_path;
         let rooms =
-            Vec::from_iter(usable.iter().filter_map(|one| self.room_bytes(one, wanted.is_preallocated)));
+            Vec::from_iter(usable.iter().filter_map(|one| self.offered_bytes(one, wanted.is_preallocated)));
         if self.appliances.are_several() && (is_measured || rooms.is_empty()) {
             return Ok(v1::GetCapacityResponse {
                 available_capacity: signed(rooms.iter().copied().fold(0, u64::saturating_add)),
@@ -138,9 +138,11 @@ impl ControllerService {
             .map_err(|_| Status::unavailable("the server did not respond in time; try again"))?
             .map_err(|error| appliance.status_of(error))?;
         // Less the volumes that are on their way to the pool.
-        let room = self.room_bytes(appliance, wanted.is_preallocated).filter(|_| is_monitored);
+        let room = self.offered_bytes(appliance, wanted.is_preallocated).filter(|_| is_monitored);
         Ok(v1::GetCapacityResponse {
-            available_capacity: signed(room.unwrap_or(capacity.room_bytes(wanted.is_preallocated))),
+            available_capacity: signed(
+                room.unwrap_or(tenant::offered_bytes(capacity, wanted.is_preallocated)),
+            ),
             ..Default::default()
         })
     }
@@ -161,7 +163,10 @@ pub(super) fn take_page<T>(
 /// Whether callers may know the volume. A volume that is still being created was never returned to one.
 fn exists(volume: &Volume) -> bool {
     match volume.phase {
-        VolumePhase::Ready | VolumePhase::Expanding { .. } | VolumePhase::Deleting => true,
+        VolumePhase::Ready
+        | VolumePhase::Expanding { .. }
+        | VolumePhase::Deleting
+        | VolumePhase::Replacing { .. } => true,
         VolumePhase::Creating { .. } => false,
     }
 }

@@ -75,6 +75,7 @@ pub(crate) fn of_refusal(refusal: &Refusal) -> Status {
         | Refusal::PoolHasName { .. }
         | Refusal::ApplianceInUse { .. }
         | Refusal::CannotCut
+        | Refusal::CannotReplace { .. }
         | Refusal::BeingRecovered { .. }
         | Refusal::ReadOnly { .. }
         | Refusal::PodsKeepReturning { .. }

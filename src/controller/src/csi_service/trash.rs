@@ -1,18 +1,14 @@
-//! Deleted volumes, for operators. Only the servers know their trash, so it outlives the ledger.
+//! Deleted volumes and snapshots, for operators. Only the servers know their trash, so it outlives the ledger.
 //!
 //! An undeletion makes the volume on its server, and then imports it. In between it is an orphan, whose removal would only put it
 //! back into the trash.
 
-use std::time::Duration;
-
-use backend::{BackendError, Claimant, MAX_LABEL_BYTES, TrashEntry};
+use backend::{BackendError, Claimant, EntryKind, MAX_LABEL_BYTES, TrashEntry, snapshot_of_entry};
 use csi::parse::ClassParameters;
-use futures::future::join_all;
-use observer::{Answer, UnknownReason};
 use proto::operator::v1;
 use state_machine::{
-    ApplianceName, ByteSize, ClusterId, Command, CopySource, FormerClaim, State, TRASH_VERSION, TrashLabel,
-    Volume, VolumeId, VolumePhase,
+    ApplianceName, ByteSize, ClusterId, Command, CopySource, FormerClaim, REPLACEMENT_VERSION, Refusal,
+    State, TRASH_VERSION, TrashLabel, Volume, VolumeId, VolumePhase,
 };
 use tasks::Instant;
 use tonic::Status;
@@ -22,11 +18,7 @@ use super::wait::accepted;
 use crate::csi_service::status;
 use crate::operator::field;
 use crate::pools::Appliance;
-use crate::pools::executor::StepRunner;
-
-/// How long a deletion waits until a replica that has just started knows the PersistentVolumes.
-const LISTING_PATIENCE: Duration = Duration::from_secs(3);
-const LISTING_POLL: Duration = Duration::from_millis(100);
+use crate::pools::executor::{StepRunner, once_listed};
 
 impl ControllerService {
     /// The PersistentVolume exists until the deletion has succeeded. Without it, the volume is kept without its names.
@@ -35,31 +27,7 @@ impl ControllerService {
         if !has_trash || self.replica.read_local(State::cluster_version) < TRASH_VERSION {
             return None;
         }
-        let until = tasks::now() + LISTING_PATIENCE;
-        loop {
-            let answer = self.observer.index_of(id).former_claim(id);
-            if !matches!(answer, Answer::Unknown(UnknownReason::NotListed(_))) || tasks::now() >= until {
-                return answer.known().map(Box::new);
-            }
-            tasks::sleep(LISTING_POLL).await;
-        }
-    }
-
-    pub async fn list_trash(&self, deadline: Instant) -> v1::ListTrashReply {
-        // The other lists have to reach the caller although one appliance hangs.
-        let deadline = deadline - tasks::until(deadline) / 4;
-        let appliances = Vec::from_iter(self.appliances.iter());
-        let asked =
-            Vec::from_iter(appliances.iter().map(|one| tasks::timeout_at(deadline, entries_of(one, None))));
-        let (answers, mut reply) = (join_all(asked).await, v1::ListTrashReply::default());
-        for (one, answer) in appliances.iter().zip(answers) {
-            match answer.unwrap_or_else(|_| Err(BackendError::unavailable("no answer in time"))) {
-                Ok(entries) => reply.entries.extend(entries.iter().map(|entry| message(entry, &one.name))),
-                Err(BackendError::Rejected { .. }) => reply.without_trash.push(one.name.to_string()),
-                Err(error) => drop(reply.problems.insert(one.name.to_string(), error.to_string())),
-            }
-        }
-        reply
+        once_listed(|| self.observer.index_of(id).former_claim(id)).await.map(Box::new)
     }
 
     pub async fn undelete(
@@ -70,12 +38,13 @@ impl ControllerService {
     ) -> Result<v1::UndeleteReply, Status> {
         let (appliance, id) = self.entry_named(&asked.appliance, &asked.id)?;
         let claimant = self.claimant_of(appliance, deadline).await?;
-        let entry = entries_of(appliance, Some(&id)).await.map_err(|error| appliance.status_of(error))?.pop();
-        let entry = entry.filter(|entry| entry.id == id).ok_or_else(|| {
-            Status::not_found(format!(
-                "{id} is not in the trash: it has expired, was removed for its space, or is back already; the server's log says which"
-            ))
-        })?;
+        self.check_not_needed(&id, deadline).await?;
+        let entry = usable_entry(appliance, &id).await?.ok_or_else(|| not_in_trash(&id))?;
+        if let EntryKind::Snapshot { .. } = entry.kind {
+            return Err(Status::failed_precondition(format!(
+                "{id} was a snapshot, and can only come back as one"
+            )));
+        }
         let known = self.read(deadline, |state| state.volume(&id).cloned()).await?;
         if let Some(known) =
             known.as_ref().filter(|it| it.appliance != appliance.name || it.phase == VolumePhase::Deleting)
@@ -87,6 +56,9 @@ impl ControllerService {
         }
         let is_known = known.is_some();
         let mut volume = known.map_or_else(|| volume_of(&entry, appliance), Ok)?;
+        if self.replica.read_local(State::cluster_version) >= REPLACEMENT_VERSION {
+            volume.add_former_ids(former_ids_of(&entry));
+        }
         // Also for a known one: the pool may be a copy from before its undeletion.
         self.take_out(appliance, claimant, &mut volume).await.map_err(|error| appliance.status_of(error))?;
         if !is_known {
@@ -103,6 +75,68 @@ impl ControllerService {
             fs_type: volume.parameters.fs_type.as_str().to_owned(),
             volume_attributes: created.volume_context,
             topology: created.accessible_topology.pop().unwrap_or_default().segments,
+        })
+    }
+
+    pub async fn undelete_snapshot(
+        &self,
+        asked: &v1::UndeleteRequest,
+        by: &str,
+        deadline: Instant,
+    ) -> Result<v1::UndeleteSnapshotReply, Status> {
+        let (appliance, id) = self.entry_named(&asked.appliance, &asked.id)?;
+        let claimant = self.claimant_of(appliance, deadline).await?;
+        self.require_replacements(deadline).await?;
+        self.check_not_needed(&id, deadline).await?;
+        let entry = usable_entry(appliance, &id).await?.ok_or_else(|| not_in_trash(&id))?;
+        if !matches!(entry.kind, EntryKind::Snapshot { .. }) {
+            return Err(Status::failed_precondition(format!(
+                "{id} was a volume, and can only come back as one"
+            )));
+        }
+        let snapshot = snapshot_of_entry(&id);
+        let is_leaving =
+            |state: &State| state.snapshots().get(&snapshot).is_some_and(|known| !known.has_ready_members());
+        if self.read(deadline, is_leaving).await? {
+            return Err(Status::failed_precondition(format!(
+                "snapshot {snapshot} is being deleted; list the trash again"
+            )));
+        }
+        let undelete = async { appliance.backend().require_trash()?.undelete_snapshot(claimant, &id).await };
+        let content = undelete.await.map_err(|error| appliance.status_of(error))?.content;
+        let (volume, size) = content.sizes.first_key_value().ok_or_else(|| {
+            Status::internal(format!("the server reports snapshot {snapshot} without a volume"))
+        })?;
+        let reply = v1::UndeleteSnapshotReply {
+            snapshot_id: snapshot.to_string(),
+            volume_id: volume.to_string(),
+            size_bytes: size.bytes(),
+            taken_unix_ms: content.taken_at_ms,
+        };
+        let command = Command::AdoptSnapshot { id: snapshot, content, appliance: appliance.name.clone() };
+        accepted(self.propose(command, deadline).await?)?;
+        tracing::warn!(by, snapshot = reply.snapshot_id, "undeleted a snapshot");
+        Ok(reply)
+    }
+
+    pub(super) async fn require_replacements(&self, deadline: Instant) -> Result<(), Status> {
+        let current = self.read(deadline, State::cluster_version).await?;
+        if current < REPLACEMENT_VERSION {
+            return Err(status::of_refusal(&Refusal::VersionTooLow { needed: REPLACEMENT_VERSION, current }));
+        }
+        Ok(())
+    }
+
+    /// A rollback that begins after this check finds its source gone, and is abandoned.
+    async fn check_not_needed(&self, entry: &VolumeId, deadline: Instant) -> Result<(), Status> {
+        let user = self
+            .read(deadline, |state| state.replacement_with(entry).map(|volume| volume.id.clone()))
+            .await?;
+        user.map_or(Ok(()), |volume| {
+            Err(Status::failed_precondition(format!(
+                "the running rollback of volume {volume} needs entry {entry}; wait for it, or end it with `kubectl rds ctl \
+                 rollback --give-up {volume}`"
+            )))
         })
     }
 
@@ -127,6 +161,7 @@ impl ControllerService {
     pub async fn purge(&self, asked: &v1::PurgeRequest, by: &str, deadline: Instant) -> Result<(), Status> {
         let (appliance, id) = self.entry_named(&asked.appliance, &asked.id)?;
         let claimant = self.claimant_of(appliance, deadline).await?;
+        self.check_not_needed(&id, deadline).await?;
         let purge = async {
             appliance.backend().require_trash()?.purge(claimant, &id, asked.only_if_undeleted).await
         };
@@ -160,11 +195,48 @@ impl ControllerService {
     }
 }
 
-async fn entries_of(appliance: &Appliance, only: Option<&VolumeId>) -> Result<Vec<TrashEntry>, BackendError> {
+pub(super) async fn entries_of(
+    appliance: &Appliance,
+    only: Option<&VolumeId>,
+) -> Result<Vec<TrashEntry>, BackendError> {
     appliance.backend().require_trash()?.entries(only).await
 }
 
-fn label_of(entry: &TrashEntry) -> Option<TrashLabel> {
+/// Fails unless the entry has its data, or has become a volume or a snapshot.
+pub(super) async fn usable_entry(appliance: &Appliance, id: &VolumeId) -> Result<Option<TrashEntry>, Status> {
+    let entries = entries_of(appliance, Some(id)).await.map_err(|error| appliance.status_of(error))?;
+    let Some(entry) = entries.into_iter().find(|entry| entry.id == *id) else { return Ok(None) };
+    if let Some(removal) = &entry.early_removal {
+        let reason = &removal.reason;
+        return Err(Status::failed_precondition(format!(
+            "the data of {id} is gone: it was removed because {reason}"
+        )));
+    }
+    if entry.kind == EntryKind::Replacing {
+        return Err(Status::failed_precondition(format!(
+            "{id} belongs to an unfinished rollback, and its data is still in the volume; repeat that rollback, or purge the entry"
+        )));
+    }
+    Ok(Some(entry))
+}
+
+pub(super) fn not_in_trash(id: &VolumeId) -> Status {
+    Status::not_found(format!(
+        "{id} is not in the trash: it has expired, was removed for its space, or is back already; the server's log says which"
+    ))
+}
+
+/// Only a deleted volume hands its snapshots on. The volume of any other entry may still exist.
+pub(super) fn former_ids_of(entry: &TrashEntry) -> Vec<VolumeId> {
+    if entry.kind != EntryKind::Volume {
+        return Vec::new();
+    }
+    let mut ids = label_of(entry).map(|label| label.former_ids).unwrap_or_default();
+    ids.extend(entry.former.as_ref().map(|(id, _)| id.clone()));
+    ids.split_off(ids.len().saturating_sub(state_machine::MAX_FORMER_IDS))
+}
+
+pub(super) fn label_of(entry: &TrashEntry) -> Option<TrashLabel> {
     (entry.label.len() <= MAX_LABEL_BYTES).then(|| serde_json::from_str(&entry.label).ok())?
 }
 
@@ -182,31 +254,4 @@ fn volume_of(entry: &TrashEntry, on: &Appliance) -> Result<Volume, Status> {
         parameters.nvme_address = on.defaults.nvme_address.clone();
     }
     Ok(Volume { appliance: on.name.clone(), ..Volume::new(id.clone(), id.to_name(), size, parameters) })
-}
-
-fn message(entry: &TrashEntry, appliance: &ApplianceName) -> v1::TrashEntry {
-    let unnamed = v1::TrashEntry {
-        id: entry.id.to_string(),
-        former_id: entry.former.as_ref().map(|(id, _)| id.to_string()).unwrap_or_default(),
-        appliance: appliance.to_string(),
-        size_bytes: entry.size_bytes,
-        data_bytes: entry.data_bytes,
-        deleted_unix_ms: entry.deleted_at_ms,
-        left_ms: entry.left.map(|left| left.as_millis() as u64),
-        ..v1::TrashEntry::default()
-    };
-    let Some(TrashLabel { claim: Some(claim), vm, .. }) = label_of(entry) else { return unnamed };
-    let vm = vm.as_deref().and_then(|vm| vm.strip_prefix(&claim.namespace)?.strip_prefix('/'));
-    v1::TrashEntry {
-        names: Some(v1::Names {
-            namespace: claim.namespace,
-            claim: claim.name,
-            vms: Vec::from_iter(vm.map(str::to_owned)),
-        }),
-        storage_class: claim.class,
-        access_modes: claim.access_modes,
-        volume_mode: if claim.is_block { "Block" } else { "Filesystem" }.to_owned(),
-        mount_options: claim.mount_options,
-        ..unnamed
-    }
 }

@@ -8,17 +8,17 @@ use csi::parse;
 use proto::csi::v1;
 use replica::Decided;
 use state_machine::{
-    ApplianceName, ByteSize, Command, OperationStatus, Problem, ProblemKind, Refusal, Response, State,
-    Subject, Volume, VolumeId, VolumeParameters, VolumePhase,
+    ApplianceName, ByteSize, Command, OperationStatus, Problem, ProblemKind, REPLACEMENT_VERSION, Refusal,
+    Response, State, Subject, Tenant, Volume, VolumeId, VolumeParameters, VolumePhase,
 };
 use tasks::{Instant, TimedOut};
 use tonic::Status;
 
-use super::ControllerService;
 use super::ledger_limit::{MAX_VOLUMES, check_room};
 use super::placement::Class;
 use super::snapshots::CANNOT_COPY;
 use super::wait::accepted;
+use super::{ControllerService, tenant};
 use crate::csi_service::status;
 use crate::nodes::sessions::ConnectionState;
 use crate::pools::Appliance;
@@ -43,10 +43,14 @@ impl ControllerService {
         let wanted = class.parse(&request, class.first)?;
         let (id, requirement) = (wanted.volume.clone(), request.accessibility_requirements.as_ref());
         let mut pools = self.candidates(&class, &wanted, requirement, deadline).await?;
+        let tenant = tenant::requested_by(&request.parameters, wanted.size.required);
+        pools.is_urgent = tenant.as_ref().is_some_and(|tenant| tenant.is_urgent);
+        let tenant =
+            tenant.filter(|_| self.replica.read_local(State::cluster_version) >= REPLACEMENT_VERSION);
         loop {
             let (appliance, choice) = self.choose(&pools, &wanted, requirement, deadline).await?;
             let wanted = class.parse(&request, appliance)?;
-            let ended = self.create_on(appliance, &class, &wanted, deadline).await?;
+            let ended = self.create_on(appliance, &class, &wanted, tenant.as_deref(), deadline).await?;
             drop(choice);
             let Err(refusal) = status::of_operation(&id, &ended) else { break };
             // Only these prove that the pool has nothing of the volume.
@@ -84,6 +88,7 @@ impl ControllerService {
         appliance: &Appliance,
         class: &Class<'_>,
         wanted: &parse::CreateVolume,
+        tenant: Option<&Tenant>,
         deadline: Instant,
     ) -> Result<OperationStatus, Status> {
         let id = &wanted.volume;
@@ -91,7 +96,7 @@ impl ControllerService {
         self.refuse_lost_source(wanted, deadline).await?;
         self.check_file_system_of_source(appliance, wanted, deadline).await?;
         let (Decided { response, index, .. }, used) =
-            self.propose_creation(class, &appliance.name, wanted, deadline).await?;
+            self.propose_creation(class, &appliance.name, wanted, tenant, deadline).await?;
         let Response::Pending { generation } = response else { return Ok(OperationStatus::Succeeded) };
         let ended = self.wait_for_operation(id, generation, index, deadline).await?;
         // The request that chose that pool goes on to another one, so this refusal must not pass for a final one.
@@ -113,12 +118,14 @@ impl ControllerService {
         class: &Class<'_>,
         chosen: &ApplianceName,
         wanted: &parse::CreateVolume,
+        tenant: Option<&Tenant>,
         deadline: Instant,
     ) -> Result<(Decided, ApplianceName), Status> {
         let with = |required: ByteSize, parameters: VolumeParameters, appliance: ApplianceName| {
             let (id, name) = (wanted.volume.clone(), wanted.name.clone());
             let (limit_bytes, source) = (wanted.size.limit_bytes, wanted.source.clone());
-            Command::CreateVolume { id, name, required, limit_bytes, parameters, source, appliance, tenant: None }
+            let tenant = tenant.cloned().map(Box::new);
+            Command::CreateVolume { id, name, required, limit_bytes, parameters, source, appliance, tenant }
         };
         let command = with(wanted.size.required, wanted.parameters.clone(), chosen.clone());
         let decided = self.propose(command, deadline).await?;
@@ -342,7 +349,9 @@ mod tests {
             limit_bytes: None,
             parameters: first.parameters.clone(),
             source: None,
-            appliance: Default::default(), tenant: None };
+            appliance: Default::default(),
+            tenant: None,
+        };
         state.apply(Entry { at: LedgerTime(0), command });
         let volume = state.volume(&first.volume).unwrap();
 

@@ -3,6 +3,8 @@
 mod pools;
 mod problems;
 
+use std::time::UNIX_EPOCH;
+
 use proto::operator::v1;
 use replica::ReplicaStatus;
 use state_machine::{State, VolumeId};
@@ -35,6 +37,14 @@ pub(crate) fn problems(view: &View, measured: &[v1::Appliance]) -> Vec<v1::Probl
     let mut problems = Problems::default();
     problems.add_controllers(&status);
     problems.add_pools(&pools(view, &status, &ledger, measured));
+    for pool in view.appliances.iter() {
+        let (count, names) = pool.early_removals();
+        problems.add_early_removals(pool.name.as_str(), count, names);
+    }
+    let schedules = view.observer.index().schedules(UNIX_EPOCH + tasks::since_1970());
+    for schedule in schedules {
+        problems.add_schedule(&schedule.name, schedule.problem.as_deref());
+    }
     problems.add_nodes(&view.nodes(&ledger, &Answers::new()));
     for node in ledger.nodes().keys() {
         for volume in &view.sessions.paths_of(node).stalled {

@@ -4,6 +4,7 @@ use proto::operator::v1;
 use replica::ReplicaStatus;
 use state_machine::{Severity, State, Topic};
 
+use crate::csi_service::tenant::held_bytes;
 use crate::operator::view::outage_of;
 use crate::pools::Appliance;
 
@@ -24,6 +25,8 @@ pub(crate) struct Pool {
     pub(crate) outage: Option<Outage>,
     /// What new volumes can still get, if the pool is open and full.
     pub(crate) last_bytes: Option<u64>,
+    /// What young entries of the trash hold.
+    pub(crate) held_bytes: u64,
 }
 
 pub(crate) struct Outage {
@@ -56,7 +59,13 @@ impl Pool {
         let capacity = own.capacity(ledger).or(own.monitor.capacity());
         let full =
             capacity.filter(|found| !own.settings.closed && is_full(found.free_bytes, found.total_bytes));
-        Self { name, findings, outage, last_bytes: full.map(|found| found.free_bytes) }
+        Self {
+            name,
+            findings,
+            outage,
+            last_bytes: full.map(|found| found.free_bytes),
+            held_bytes: capacity.map_or(0, held_bytes),
+        }
     }
 }
 

@@ -32,18 +32,43 @@ impl Problems {
     }
 
     pub(super) fn add_pools(&mut self, pools: &[Pool]) {
-        for Pool { name, outage, last_bytes, .. } in pools {
+        for Pool { name, outage, last_bytes, held_bytes, .. } in pools {
             if let Some(Outage { cause, seen_by }) = outage {
                 affect(
                     self.add(Code::PoolUnavailable, name, cause),
                     format!("pool {name} is unavailable to {seen_by}"),
                 );
             } else if let Some(left) = last_bytes.map(units::rounded_size) {
-                let cause = format!(
+                let mut cause = format!(
                     "pool {name} is full: {left} left for new volumes; add space, or delete volumes or snapshots"
                 );
+                if *held_bytes > 0 {
+                    let held = units::rounded_size(*held_bytes);
+                    cause = format!(
+                        "{cause}. The trash holds {held}: `kubectl rds trash` lists its entries, and `purge` removes one"
+                    );
+                }
                 self.add(Code::PoolFull, name, &cause);
             }
+        }
+    }
+
+    /// `names` may have fewer than `count`.
+    pub(super) fn add_early_removals(&mut self, pool: &str, count: u64, names: Vec<String>) {
+        if count == 0 {
+            return;
+        }
+        let cause = format!(
+            "the trash of pool {pool} has removed deleted data before its time; `kubectl rds trash` says why, and `purge` \
+             acknowledges each entry"
+        );
+        let problem = self.add(Code::TrashRemovedEarly, pool, &cause);
+        names.into_iter().for_each(|name| affect(problem, name));
+    }
+
+    pub(super) fn add_schedule(&mut self, name: &str, problem: Option<&str>) {
+        if let Some(cause) = problem {
+            affect(self.add(Code::ScheduleFailed, name, cause), format!("schedule {name}"));
         }
     }
 
@@ -96,8 +121,10 @@ impl Problems {
     /// Call it last, so that a volume that waits for a pool or a node is an effect of that problem.
     pub(super) fn add_volume(&mut self, volume: &Volume, name: &str) {
         let pool = volume.appliance.as_str();
-        if let Some(failure) = &volume.problem {
-            self.add_failure(pool, failure, name.to_owned());
+        match &volume.problem {
+            Some(failure) if volume.replacement.is_some() => self.add_stuck_rollback(volume, failure, name),
+            Some(failure) => self.add_failure(pool, failure, name.to_owned()),
+            None => {}
         }
         for (node, attachment) in &volume.attachments {
             if let Some(failure) = &attachment.problem {
@@ -123,6 +150,15 @@ impl Problems {
     pub(super) fn into_list(mut self) -> Vec<v1::Problem> {
         self.0.sort_by_key(|problem| !problem.is_error());
         self.0
+    }
+
+    fn add_stuck_rollback(&mut self, volume: &Volume, failure: &Problem, name: &str) {
+        let cause = format!(
+            "a rollback waits, and none of its volumes can be attached: {}. It goes on by itself; `kubectl rds ctl rollback \
+             --give-up VOLUME` ends it",
+            cause_of(&failure.message)
+        );
+        affect(self.add(Code::RollbackWaits, volume.appliance.as_str(), &cause), name.to_owned());
     }
 
     fn add_failure(&mut self, pool: &str, failure: &Problem, effect: String) {
@@ -181,5 +217,17 @@ mod tests {
         let lines = Vec::from_iter(problems.into_list().iter().map(v1::Problem::line));
         assert_eq!(lines[..3], ["no quorum", "the disk is full (v0; v1; v2; v3; and 2996 more)", "cause 0"]);
         assert_eq!(lines.len(), MAX_CAUSES + 2);
+    }
+
+    #[test]
+    fn only_a_failed_schedule_and_a_listed_removal_are_problems() {
+        let mut problems = Problems::default();
+        problems.add_schedule("hourly", None);
+        problems.add_schedule("daily", Some("its last run was refused"));
+        problems.add_early_removals("fast", 0, Vec::new());
+        problems.add_early_removals("slow", 1, vec!["shop/db".to_owned()]);
+        let [schedule, removal] = &problems.into_list()[..] else { panic!("not two problems") };
+        assert!(schedule.is(Code::ScheduleFailed) && schedule.subject == "daily", "{schedule:?}");
+        assert!(removal.is(Code::TrashRemovedEarly) && removal.line().ends_with("(shop/db)"), "{removal:?}");
     }
 }

@@ -150,6 +150,8 @@ impl EventPoster {
             | Fact::MigrationOverdue { .. }
             | Fact::MigrationJudged { .. }
             | Fact::Imported { .. }
+            | Fact::Replaced { .. }
+            | Fact::ReplacementAbandoned { .. }
             | Fact::BootReturned { .. } => {}
         }
     }
@@ -234,6 +236,13 @@ fn event_of(fact: &Fact) -> Option<(EventReason, String)> {
                 }
             ),
         ),
+        Fact::Replaced { source, kept } => (
+            EventReason::VolumeRolledBack,
+            format!("rolled back to {source}; the trash keeps its previous data as entry {kept}"),
+        ),
+        Fact::ReplacementAbandoned { source, why } => {
+            (EventReason::RollbackAbandoned, format!("not rolled back to {source}, and unchanged: {why}"))
+        }
         Fact::Created { .. }
         | Fact::Expanded { .. }
         | Fact::Revoked { .. }

@@ -47,7 +47,9 @@ impl Kubernetes {
             Some(tokens) => NodeCallers::with_tokens(client.clone(), tokens),
             None => NodeCallers::default(),
         };
-        let observer = Observer::start(&client, &Settings::of_driver(csi::DRIVER_NAME), stop);
+        let schedules_namespace = config.schedules_namespace.clone();
+        let settings = Settings { schedules_namespace, ..Settings::of_driver(csi::DRIVER_NAME) };
+        let observer = Observer::start(&client, &settings, stop);
         let count = move |reason: observer::EventReason, outcome| match outcome {
             EventOutcome::Posted => metrics.event_posted(reason.name()),
             EventOutcome::AlreadyThere | EventOutcome::Failed | EventOutcome::Dropped => {}

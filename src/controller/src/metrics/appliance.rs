@@ -27,6 +27,7 @@ pub(super) struct Families {
     pool: IntGaugeVec,
     trash_volumes: IntGaugeVec,
     trash_bytes: IntGaugeVec,
+    trash_held_bytes: IntGaugeVec,
     early_removals: IntCounterVec,
     pub(super) findings: IntGaugeVec,
     ledger_backups: IntCounterVec,
@@ -65,12 +66,17 @@ impl Families {
             )?,
             trash_volumes: gauges(
                 "rds_csi_trash_volumes",
-                "Deleted volumes that a pool keeps; on the leader only.",
+                "Deleted volumes, snapshots and replaced data that a pool keeps; on the leader only.",
                 &[],
             )?,
             trash_bytes: gauges(
                 "rds_csi_trash_bytes",
-                "The data of these volumes; on the leader only.",
+                "Their data, each block once; on the leader only.",
+                &[],
+            )?,
+            trash_held_bytes: gauges(
+                "rds_csi_trash_held_bytes",
+                "The part of that data which does not give way to requests; on the leader only.",
                 &[],
             )?,
             early_removals: counters(
@@ -108,6 +114,7 @@ impl Families {
         registry.register(Box::new(self.pool.clone()))?;
         registry.register(Box::new(self.trash_volumes.clone()))?;
         registry.register(Box::new(self.trash_bytes.clone()))?;
+        registry.register(Box::new(self.trash_held_bytes.clone()))?;
         registry.register(Box::new(self.early_removals.clone()))?;
         registry.register(Box::new(self.findings.clone()))?;
         registry.register(Box::new(self.ledger_backups.clone()))?;
@@ -186,6 +193,7 @@ impl ApplianceMetrics {
     fn trash(&self, totals: Option<TrashTotals>) {
         self.set_one(&self.all.trash_volumes, &[], totals.map(|it| it.volumes));
         self.set_one(&self.all.trash_bytes, &[], totals.map(|it| it.bytes));
+        self.set_one(&self.all.trash_held_bytes, &[], totals.map(|it| it.held_bytes));
         let (family, labels) = (&self.all.early_removals, self.all.labels(&self.name, &[]));
         let Some(totals) = totals else { return drop(family.remove_label_values(&labels)) };
         let counter = family.with_label_values(&labels);

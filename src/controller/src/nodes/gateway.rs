@@ -503,7 +503,9 @@ mod tests {
                 limit_bytes: None,
                 parameters: parsed.parameters,
                 source: None,
-                appliance: Default::default(), tenant: None };
+                appliance: Default::default(),
+                tenant: None,
+            };
             let LedgerResponse::Pending { generation } = apply(&mut state, create) else {
                 panic!("not created")
             };

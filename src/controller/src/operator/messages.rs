@@ -32,6 +32,8 @@ pub(crate) fn volume_message(state: &State, volume: &Volume) -> v1::Volume {
         ledger_time_ms: state.clock().0,
         source: state.source_of(&volume.id).map(ToString::to_string),
         read_only_restore: volume.parameters.is_read_only,
+        former_ids: volume.former_ids.iter().map(ToString::to_string).collect(),
+        rolling_back_to: volume.replacement.as_ref().map(|running| running.wanted.source.to_string()),
         ..v1::Volume::default()
     };
     if let Some(problem) = &volume.problem {
@@ -262,6 +264,12 @@ fn describe(fact: &Fact) -> (&'static str, Option<&NodeId>, Option<MigrationId>,
         }
         Fact::MigrationJudged { id, outcome, evidence, .. } => {
             ("MigrationJudged", None, Some(*id), format!("{}: {evidence}", outcome.name()))
+        }
+        Fact::Replaced { source, kept } => {
+            ("RolledBack", None, None, format!("to {source}; the previous data became entry {kept}"))
+        }
+        Fact::ReplacementAbandoned { source, why } => {
+            ("RollbackAbandoned", None, None, format!("to {source}: {why}"))
         }
         Fact::Imported { from } => ("TakenIn", None, None, from.clone()),
         Fact::BootReturned { node, reassigned } => {

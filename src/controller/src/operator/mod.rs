@@ -250,8 +250,10 @@ impl Operator for OperatorService {
         &self,
         request: Request<v1::ListSnapshotsRequest>,
     ) -> Result<Response<v1::ListSnapshotsReply>, Status> {
-        let all: Vec<_> = self.read(&request, |state| state.snapshots().values().cloned().collect()).await?;
+        let ledger = self.read(&request, State::clone).await?;
+        let all = Vec::from_iter(ledger.snapshots().values().cloned());
         let mut reply = snapshots::list(&all, &self.view.snapshots().await);
+        self.view.add_snapshot_names(&mut reply.snapshots, &ledger);
         self.view.add_names(&mut reply.snapshots);
         Ok(Response::new(reply))
     }
@@ -358,7 +360,25 @@ impl Operator for OperatorService {
         &self,
         request: Request<v1::ListTrashRequest>,
     ) -> Result<Response<v1::ListTrashReply>, Status> {
-        Ok(Response::new(self.volumes.list_trash(deadline(&request)).await))
+        let only = Some(request.get_ref().only_id.as_str()).filter(|id| !id.is_empty());
+        let only = field("only_id", only.map(VolumeId::parse).transpose())?;
+        Ok(Response::new(self.volumes.find_in_trash(only.as_ref(), deadline(&request)).await))
+    }
+
+    async fn undelete_snapshot(
+        &self,
+        request: Request<v1::UndeleteRequest>,
+    ) -> Result<Response<v1::UndeleteSnapshotReply>, Status> {
+        let by = operator_name(&request)?;
+        self.volumes.undelete_snapshot(request.get_ref(), &by, deadline(&request)).await.map(Response::new)
+    }
+
+    async fn rollback(
+        &self,
+        request: Request<v1::RollbackRequest>,
+    ) -> Result<Response<v1::RollbackReply>, Status> {
+        let by = operator_name(&request)?;
+        self.volumes.rollback(request.get_ref(), &by, deadline(&request)).await.map(Response::new)
     }
 
     async fn undelete(

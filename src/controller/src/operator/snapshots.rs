@@ -4,9 +4,18 @@ use std::collections::BTreeMap;
 
 use backend::StoredSnapshot;
 use proto::operator::v1;
-use state_machine::{Snapshot, SnapshotMember, SnapshotPhase};
+use state_machine::{Snapshot, SnapshotMember, SnapshotNames, SnapshotPhase};
 
 use crate::operator::view::Answers;
+
+pub(crate) fn names_message(names: SnapshotNames) -> v1::SnapshotNames {
+    v1::SnapshotNames {
+        namespace: names.namespace,
+        name: names.name,
+        vm_snapshot: names.vm_snapshot.unwrap_or_default(),
+        schedule: names.schedule.unwrap_or_default(),
+    }
+}
 
 /// `stored` has to be newer than `snapshots`.
 pub(crate) fn list(snapshots: &[Snapshot], stored: &Answers<StoredSnapshot>) -> v1::ListSnapshotsReply {
@@ -34,7 +43,10 @@ pub(crate) fn list(snapshots: &[Snapshot], stored: &Answers<StoredSnapshot>) -> 
                 None => String::new(),
             },
             reserved_percent: found.map(|found| found.reserved_percent.map_or(100, u32::from)),
+            frees_bytes: found.and_then(|stored| stored.frees_bytes.get(volume)).copied(),
             names: None,
+            snapshot_names: None,
+            present_volume_id: None,
             appliance: snapshot.appliance.to_string(),
         }
     };

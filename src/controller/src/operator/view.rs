@@ -19,6 +19,7 @@ use crate::config::RecoveryMode;
 use crate::health::is_full;
 use crate::nodes::dead_nodes::Board;
 use crate::nodes::sessions::{NodeSessions, SESSION_TIMEOUT};
+use crate::operator::snapshots::names_message;
 use crate::pair::Arbiter;
 use crate::pools::appliance::{self, OPTIONAL_READ_TIMEOUT};
 use crate::pools::{Appliance, Appliances, roster};
@@ -44,6 +45,11 @@ pub(crate) type Answers<T> = BTreeMap<ApplianceName, Vec<T>>;
 pub(crate) trait Named {
     /// The volume's ID, and the place for its names.
     fn parts(&mut self) -> (&str, &mut Option<v1::Names>);
+
+    /// Whether a name that is not its volume's contains this text.
+    fn has_own_name(&self, _search: &str) -> bool {
+        false
+    }
 }
 
 macro_rules! named {
@@ -56,7 +62,20 @@ macro_rules! named {
     )*};
 }
 
-named!(Volume.id, Snapshot.volume_id, Migration.volume_id, VolumeIo.volume_id);
+named!(Volume.id, Migration.volume_id, VolumeIo.volume_id);
+
+impl Named for v1::Snapshot {
+    fn parts(&mut self) -> (&str, &mut Option<v1::Names>) {
+        (self.present_volume_id.as_ref().unwrap_or(&self.volume_id), &mut self.names)
+    }
+
+    fn has_own_name(&self, search: &str) -> bool {
+        let Some(v1::SnapshotNames { namespace, name, vm_snapshot, .. }) = &self.snapshot_names else {
+            return false;
+        };
+        [name, vm_snapshot].into_iter().any(|name| format!("{namespace}/{name}").contains(search))
+    }
+}
 
 pub(crate) fn names_of(names: &observer::Names<'_>, volume: &VolumeId) -> Option<v1::Names> {
     names.of(volume).map(|(claim, vms)| v1::Names { namespace: claim.namespace, claim: claim.name, vms })
@@ -68,6 +87,19 @@ impl View {
         let names = index.names();
         for (volume, place) in messages.iter_mut().map(Named::parts) {
             *place = VolumeId::parse(volume).ok().and_then(|volume| names_of(&names, &volume));
+        }
+    }
+
+    /// Adds their VolumeSnapshots, and the present IDs of undeleted volumes. Call it before [`Self::add_names`].
+    pub(crate) fn add_snapshot_names(&self, snapshots: &mut [v1::Snapshot], ledger: &State) {
+        let mut present = BTreeMap::new();
+        for volume in ledger.volumes().values() {
+            present.extend(volume.former_ids.iter().map(|former| (former.as_str(), &volume.id)));
+        }
+        let index = self.observer.index();
+        for snapshot in snapshots {
+            snapshot.snapshot_names = index.snapshot_names(&snapshot.id).map(names_message);
+            snapshot.present_volume_id = present.get(snapshot.volume_id.as_str()).map(ToString::to_string);
         }
     }
 
@@ -280,6 +312,7 @@ async fn describe(appliance: &Appliance, replica: &Replica, ledger: &State) -> v
             is_full: is_full(left.free_bytes, left.total_bytes),
             trash_volumes: capacity.trash.map(|trash| trash.volumes),
             trash_bytes: capacity.trash.map(|trash| trash.bytes),
+            trash_held_bytes: capacity.trash.map(|trash| trash.held_bytes),
         }
     };
     let measured = appliance.monitor.measure_now();

@@ -120,7 +120,9 @@ mod tests {
             limit_bytes: None,
             parameters: VolumeParameters::with_defaults(path, HostAddress::parse("10.0.0.1").unwrap(), 4420),
             source: None,
-            appliance: ApplianceName::default(), tenant: None };
+            appliance: ApplianceName::default(),
+            tenant: None,
+        };
         let empty = State::default();
         let mut with_volume = State::default();
         with_volume.apply(Entry { at: empty.clock(), command });

@@ -4,6 +4,7 @@
 //! - `monitor`: each appliance's health and free space
 //! - `choices`: the volumes that this replica has placed, and that the ledger may not have yet
 //! - `forecast`: the VMs whose next snapshot would be refused
+//! - `early_removals`: what their trash has lost before its time
 //! - `versions`: the versions of the program on their servers
 //! - `appliance`, `export_check`: what requests ask an appliance
 //! - `ownership`: whether this cluster may change the pool
@@ -14,6 +15,7 @@ pub(crate) mod admission;
 pub(crate) mod appliance;
 pub(crate) mod choices;
 pub(crate) mod comparison;
+mod early_removals;
 pub(crate) mod executor;
 pub(crate) mod export_check;
 pub(crate) mod forecast;
@@ -41,6 +43,7 @@ use crate::metrics::{ApplianceMetrics, Metrics};
 use crate::pair::Servers;
 use crate::pools::executor::{MadeExports, StepRunner};
 use choices::Choices;
+use early_removals::EarlyRemovals;
 use forecast::Forecast;
 use monitor::Monitor;
 
@@ -58,6 +61,7 @@ pub(crate) struct Appliance {
     pub(crate) made_exports: MadeExports,
     pub(crate) monitor: Monitor,
     forecast: Forecast,
+    early_removals: EarlyRemovals,
     /// `None` unless its pool is mirrored.
     pub(crate) pair: Option<Servers>,
     pub(crate) metrics: ApplianceMetrics,
@@ -137,6 +141,7 @@ impl Appliances {
                 made_exports: MadeExports::default(),
                 monitor: Monitor::default(),
                 forecast: Forecast::default(),
+                early_removals: EarlyRemovals::default(),
                 metrics,
                 settings,
                 label: config.shows_appliance_names().then(|| name.clone()),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use backend::{BackendError, Capacity};
+use backend::{BackendError, Capacity, TrashTotals};
 use futures::channel::oneshot;
 use parking_lot::Mutex;
 use replica::Replica;
@@ -148,7 +148,11 @@ impl Appliance {
         Some(if now >= then {
             capacity.less(change)
         } else {
-            Capacity { free_bytes: capacity.free_bytes.saturating_add(change), ..capacity }
+            // Their data may be in the trash now, so their room is not beside it.
+            let trash = capacity
+                .trash
+                .map(|trash| TrashTotals { bytes: trash.bytes.saturating_add(change), ..trash });
+            Capacity { free_bytes: capacity.free_bytes.saturating_add(change), trash, ..capacity }
         })
     }
 
@@ -190,6 +194,9 @@ pub(crate) async fn run(replica: Replica, appliance: Arc<Appliance>, is_regular:
             continue;
         }
         appliance.report_health(&answer);
+        if let Ok(capacity) = &answer {
+            appliance.refresh_early_removals(capacity.trash.unwrap_or_default()).await;
+        }
         tokio::select! {
             biased;
             () = tasks::sleep(pause(backend.is_thin, &answer, took)) => {}
@@ -230,7 +237,7 @@ impl Sizes {
                     }
                 }
                 VolumePhase::Deleting => sizes.deleting += bytes,
-                VolumePhase::Ready | VolumePhase::Expanding { .. } => {}
+                VolumePhase::Ready | VolumePhase::Expanding { .. } | VolumePhase::Replacing { .. } => {}
             }
         }
         sizes

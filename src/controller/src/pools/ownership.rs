@@ -137,7 +137,10 @@ fn check_volumes(
         if in_pool.contains(&volume.id) {
             return Ok(());
         }
-        if matches!(volume.phase, VolumePhase::Ready | VolumePhase::Expanding { .. }) {
+        if matches!(
+            volume.phase,
+            VolumePhase::Ready | VolumePhase::Expanding { .. } | VolumePhase::Replacing { .. }
+        ) {
             expected = Some(&volume.id);
         }
     }

@@ -71,7 +71,9 @@ impl Page {
         add_written(&mut volumes, &measured.written);
         self.view.add_outages(&mut volumes, &ledger);
         volumes.iter_mut().for_each(|volume| volume.problem = cause_of(&volume.problem).to_owned());
-        let (snapshot_count, snapshots) = self.select(snapshot_messages(&ledger, &measured), search);
+        let mut snapshots = snapshot_messages(&ledger, &measured);
+        self.view.add_snapshot_names(&mut snapshots, &ledger);
+        let (snapshot_count, snapshots) = self.select(snapshots, search);
         let (migration_count, migrations) = self.select(all_migrations(&ledger), search);
         let mut nodes = self.view.nodes(&ledger, &measured.exports);
         let mut replicas = members(&status);
@@ -144,7 +146,7 @@ impl Page {
         self.view.add_names(&mut messages);
         messages.retain_mut(|message| {
             let (volume, names) = message.parts();
-            has_name(volume, names.as_ref(), search)
+            has_name(volume, names.as_ref(), search) || message.has_own_name(search)
         });
         let count = messages.len();
         messages.truncate(MAX_ROWS);
@@ -176,6 +178,7 @@ fn snapshot_messages(ledger: &State, measured: &Measured) -> Vec<v1::Snapshot> {
     let mut messages = snapshots::list(&all, &Answers::new()).snapshots;
     for (message, sized) in messages.iter_mut().zip(snapshots::list(&all, &measured.snapshots).snapshots) {
         (message.data_bytes, message.reserved_percent) = (sized.data_bytes, sized.reserved_percent);
+        message.frees_bytes = sized.frees_bytes;
     }
     messages.sort_by_key(|snapshot| Reverse(snapshot.taken_unix_ms.unwrap_or(u64::MAX)));
     messages

@@ -58,10 +58,11 @@ function describeOvercommit({ free_bytes, writable_bytes }) {
 }
 
 /** @type {(space: any) => string} */
-function describeTrash({ trash_volumes: count, trash_bytes: bytes }) {
+function describeTrash({ trash_volumes: count, trash_bytes: bytes, trash_held_bytes: held }) {
   if (count === null) return "It has no trash: a deletion is final.";
   if (count === 0) return "The trash is empty.";
-  return `The trash has ${counted(count, "deleted volume")} with ${size(bytes)}, which counts as free.`;
+  const content = `The trash has ${counted(count, "item")} with ${size(bytes)}`;
+  return held ? `${content}, of which ${size(held)} is held and not free.` : `${content}, which counts as free.`;
 }
 
 /** @type {(space: any, closed: boolean) => HTMLElement[]} */

@@ -84,10 +84,13 @@ function renderLists(status) {
   });
   list("snapshots", "Snapshots", status.snapshots, status.snapshot_count, {
     "Of claim": (snapshot) => [claim(snapshot.names, snapshot.volume_id), element("small", snapshot.id)],
+    "Name": ({ snapshot_names: names }) =>
+      (names ? [`${names.namespace}/${names.name}`, element("small", names.vm_snapshot)] : ""),
     "VM": vms,
     "Taken": (snapshot) => (snapshot.taken_unix_ms ? new Date(snapshot.taken_unix_ms).toLocaleString() : ""),
     "Size": (snapshot) => size(snapshot.size_bytes),
     "Data": (snapshot) => size(snapshot.data_bytes),
+    "Frees": (snapshot) => size(snapshot.frees_bytes),
     "Phase": (snapshot) => withProblem(snapshot.phase, snapshot.problem, status.problems),
   });
   list("nodes", "Nodes", status.nodes, status.node_count, {

@@ -102,8 +102,8 @@ impl NodeVolumes {
                     Some(entry) => return Err(NodeError::other_device(volume, staging, &entry.device)),
                     None => self.mount_file_system(request, device, staging, options.clone()).await?,
                 }
-                // Kubernetes does not know that a copy may be larger than its source, and requests no expansion.
-                if request.context.is_copy
+                // Kubernetes does not know that a copy, or a volume after a rollback, may be larger than its file system.
+                if (request.context.is_copy || request.publish.was_replaced)
                     && !options.read_only
                     && let Err(error) = self.counted("grow", self.mounts.grow(device, staging, fs_type)).await
                 {

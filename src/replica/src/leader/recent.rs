@@ -32,7 +32,9 @@ impl Subject {
     fn overlaps(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Ledger, Self::Piece(_)) | (Self::Piece(_), Self::Ledger) => true,
-            (Self::Volumes(all), Self::Volume(one)) | (Self::Volume(one), Self::Volumes(all)) => all.contains(one),
+            (Self::Volumes(all), Self::Volume(one)) | (Self::Volume(one), Self::Volumes(all)) => {
+                all.contains(one)
+            }
             (Self::Volumes(these), Self::Volumes(those)) => these.iter().any(|one| those.contains(one)),
             _ => self == other,
         }

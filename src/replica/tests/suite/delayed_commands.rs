@@ -104,7 +104,9 @@ fn create() -> Command {
         limit_bytes: None,
         parameters: VolumeParameters::with_defaults(path, address, 4420),
         source: None,
-        appliance: Default::default(), tenant: None }
+        appliance: Default::default(),
+        tenant: None,
+    }
 }
 
 async fn propose(

@@ -49,7 +49,9 @@ pub(crate) async fn volume_on_two_nodes(cluster: &Cluster) -> VolumeId {
             )
         },
         source: None,
-        appliance: Default::default(), tenant: None };
+        appliance: Default::default(),
+        tenant: None,
+    };
     let Response::Pending { generation } = propose(cluster, create).await else { panic!("not created") };
     let volume = id.clone();
     assert_eq!(propose(cluster, Command::SlotWasFree { volume, generation }).await, Response::Done);

@@ -124,7 +124,10 @@ impl State {
         self.last_generation = self.last_generation.max(generation);
         let volume =
             self.volumes.get_mut(id).ok_or_else(|| Refusal::VolumeNotFound { volume: id.clone() })?;
-        if matches!(volume.phase, VolumePhase::Creating { .. } | VolumePhase::Deleting | VolumePhase::Replacing { .. }) {
+        if matches!(
+            volume.phase,
+            VolumePhase::Creating { .. } | VolumePhase::Deleting | VolumePhase::Replacing { .. }
+        ) {
             return Err(volume.busy());
         }
         let (phase, connection, republish) =

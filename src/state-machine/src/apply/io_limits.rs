@@ -72,7 +72,9 @@ mod tests {
             limit_bytes: None,
             parameters: limited.parameters,
             source: None,
-            appliance: limited.appliance, tenant: None };
+            appliance: limited.appliance,
+            tenant: None,
+        };
         for command in [limit, adopt, restore, create] {
             assert_eq!(command.since_version(), IO_LIMITS_VERSION, "{command:?}");
         }

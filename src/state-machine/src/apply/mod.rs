@@ -47,7 +47,16 @@ impl State {
                 self.cluster_version = self.cluster_version.max(version);
                 Ok(Response::Done)
             }
-            Command::CreateVolume { id, name, required, limit_bytes, parameters, source, appliance, tenant } => {
+            Command::CreateVolume {
+                id,
+                name,
+                required,
+                limit_bytes,
+                parameters,
+                source,
+                appliance,
+                tenant,
+            } => {
                 self.check_same_source(&id, source.as_ref())?;
                 let wanted = Volume { appliance, tenant, ..Volume::new(id, name, required, parameters) };
                 match source {

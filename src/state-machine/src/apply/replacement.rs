@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use types::{Generation, SnapshotId, Source, VolumeId, VolumeName, truncate};
+use types::{Generation, RollbackMark, SnapshotId, Source, VolumeId, VolumeName, truncate};
 
 use crate::history::Fact;
 use crate::replacement::{
-    MAX_REPLACED_VOLUMES, NewData, Replacement, ReplacementNeed, ReplacementResult, ReplacementStage as Stage,
-    WantedData,
+    MAX_REPLACED_VOLUMES, NewData, Replacement, ReplacementNeed, ReplacementResult,
+    ReplacementStage as Stage, WantedData,
 };
 use crate::response::{Refusal, Response};
 use crate::state::{Failure, State};
@@ -25,7 +25,10 @@ impl State {
             }
             if running.wanted.source != wanted.source {
                 let source = &running.wanted.source;
-                return Err(cannot(id, format!("its rollback to {source} is still running; complete that first")));
+                return Err(cannot(
+                    id,
+                    format!("its rollback to {source} is still running; complete that first"),
+                ));
             }
             return Ok(ReplacementNeed::Running(running.generation));
         }
@@ -45,24 +48,29 @@ impl State {
         }
         self.check_not_copied(Source::Volume(id.clone()))?;
         match &wanted.source {
-            NewData::Snapshot(snapshot) => self.check_own_snapshot(volume, snapshot)?,
+            NewData::Snapshot(snapshot) => self.check_snapshot(volume, snapshot, wanted.of_any_volume)?,
             NewData::Entry(entry) => {
                 if let Some(other) = self.replacement_with(entry) {
-                    return Err(cannot(id, format!("the running rollback of {} uses entry {entry}", other.id)));
+                    return Err(cannot(
+                        id,
+                        format!("the running rollback of {} uses entry {entry}", other.id),
+                    ));
                 }
             }
         }
         Ok(ReplacementNeed::New)
     }
 
-    fn check_own_snapshot(&self, volume: &Volume, id: &SnapshotId) -> Result<(), Refusal> {
+    fn check_snapshot(&self, volume: &Volume, id: &SnapshotId, of_any_volume: bool) -> Result<(), Refusal> {
         if id.is_group() {
             return Err(cannot(&volume.id, format!("{id} is a group; name its member for this volume")));
         }
-        let member = self.snapshot_member(id).ok_or_else(|| Refusal::SnapshotNotFound { snapshot: id.clone() })?;
+        let member =
+            self.snapshot_member(id).ok_or_else(|| Refusal::SnapshotNotFound { snapshot: id.clone() })?;
         let size = self.size_of_source(&Source::Snapshot(id.clone()))?;
         let (owner, pool) = (member.volume, &member.snapshot.appliance);
-        let reason = if *owner != volume.id && !volume.former_ids.contains(owner) {
+        let is_own = *owner == volume.id || volume.former_ids.contains(owner);
+        let reason = if !is_own && !of_any_volume {
             format!("{id} is a snapshot of another volume, {owner}; restore it into a new claim")
         } else if *pool != volume.appliance {
             format!("{id} is in another pool, {pool}; restore it into a new claim")
@@ -99,17 +107,26 @@ impl State {
         Ok(Response::Pending { generation })
     }
 
-    fn hold_for_replacement(&mut self, new: Vec<(VolumeId, WantedData)>, seed: u64) -> Result<Response, Refusal> {
+    fn hold_for_replacement(
+        &mut self,
+        new: Vec<(VolumeId, WantedData)>,
+        seed: u64,
+    ) -> Result<Response, Refusal> {
         let generation = Generation(self.last_generation.0 + 1);
+        let mark = RollbackMark { id: format!("{seed:016x}-{generation}"), volumes: new.len() as u32 };
         let mut replacements = Vec::new();
         for (position, (id, wanted)) in new.into_iter().enumerate() {
             let nodes = Vec::from_iter(self.volumes[&id].attachments.keys().cloned());
             if !nodes.is_empty() && !planted::is(planted::Bug::RollbackIgnoresAttachment) {
                 return Err(Refusal::StillAttached { volume: id, nodes });
             }
-            let name = VolumeName::parse(&format!("replaced-{seed}-{generation}-{position}"));
+            let name = VolumeName::parse(&format!("replaced-{}-{position}", mark.id));
             let kept = VolumeId::for_name(&name.map_err(|error| cannot(&id, error.to_string()))?);
-            replacements.push((id, Replacement { wanted, generation, kept, failure: None, was_attached: false }));
+            let mark = mark.clone();
+            replacements.push((
+                id,
+                Replacement { wanted, generation, kept, mark, failure: None, was_attached: false },
+            ));
         }
         self.last_generation = generation;
         for (id, replacement) in replacements {

@@ -276,7 +276,9 @@ impl State {
                 match volume.phase {
                     VolumePhase::Ready => Ok(volume.size),
                     VolumePhase::Expanding { to } => Ok(to),
-                    VolumePhase::Creating { .. } | VolumePhase::Deleting | VolumePhase::Replacing { .. } => Err(volume.busy()),
+                    VolumePhase::Creating { .. } | VolumePhase::Deleting | VolumePhase::Replacing { .. } => {
+                        Err(volume.busy())
+                    }
                 }
             }
             Source::Snapshot(id) => {
@@ -355,7 +357,9 @@ mod tests {
             limit_bytes,
             parameters: parameters(),
             source: Some(source),
-            appliance: Default::default(), tenant: None }
+            appliance: Default::default(),
+            tenant: None,
+        }
     }
 
     #[test]

@@ -35,7 +35,8 @@ impl State {
                 VolumePhase::Creating { slot_was_free: true }
                 | VolumePhase::Ready
                 | VolumePhase::Expanding { .. }
-                | VolumePhase::Deleting | VolumePhase::Replacing { .. } => {
+                | VolumePhase::Deleting
+                | VolumePhase::Replacing { .. } => {
                     if existing.can_change_to(&parameters) {
                         existing.parameters = parameters.clone();
                     }
@@ -72,9 +73,10 @@ impl State {
                 volume.phase = VolumePhase::Creating { slot_was_free: true };
                 Ok(Response::Done)
             }
-            VolumePhase::Ready | VolumePhase::Expanding { .. } | VolumePhase::Deleting | VolumePhase::Replacing { .. } => {
-                Err(stale(id, generation))
-            }
+            VolumePhase::Ready
+            | VolumePhase::Expanding { .. }
+            | VolumePhase::Deleting
+            | VolumePhase::Replacing { .. } => Err(stale(id, generation)),
         }
     }
 
@@ -89,7 +91,8 @@ impl State {
             VolumePhase::Creating { slot_was_free: false }
             | VolumePhase::Ready
             | VolumePhase::Expanding { .. }
-            | VolumePhase::Deleting | VolumePhase::Replacing { .. } => return Err(stale(id, generation)),
+            | VolumePhase::Deleting
+            | VolumePhase::Replacing { .. } => return Err(stale(id, generation)),
         }
         let size = volume.size;
         self.record(id, Fact::Created { size });
@@ -131,9 +134,10 @@ impl State {
                 volume.problem = None;
                 Ok(Response::Pending { generation: volume.generation })
             }
-            VolumePhase::Expanding { .. } | VolumePhase::Creating { .. } | VolumePhase::Deleting | VolumePhase::Replacing { .. } => {
-                Err(volume.busy())
-            }
+            VolumePhase::Expanding { .. }
+            | VolumePhase::Creating { .. }
+            | VolumePhase::Deleting
+            | VolumePhase::Replacing { .. } => Err(volume.busy()),
         }
     }
 
@@ -150,9 +154,10 @@ impl State {
                 self.record(id, Fact::Expanded { size: to });
                 Ok(Response::Done)
             }
-            VolumePhase::Creating { .. } | VolumePhase::Ready | VolumePhase::Deleting | VolumePhase::Replacing { .. } => {
-                Err(stale(id, generation))
-            }
+            VolumePhase::Creating { .. }
+            | VolumePhase::Ready
+            | VolumePhase::Deleting
+            | VolumePhase::Replacing { .. } => Err(stale(id, generation)),
         }
     }
 
@@ -201,9 +206,10 @@ impl State {
                 self.remove_volume(id);
                 Ok(Response::Done)
             }
-            VolumePhase::Creating { .. } | VolumePhase::Ready | VolumePhase::Expanding { .. } | VolumePhase::Replacing { .. } => {
-                Err(stale(id, generation))
-            }
+            VolumePhase::Creating { .. }
+            | VolumePhase::Ready
+            | VolumePhase::Expanding { .. }
+            | VolumePhase::Replacing { .. } => Err(stale(id, generation)),
         }
     }
 
@@ -215,7 +221,10 @@ impl State {
     ) -> Result<Response, Refusal> {
         let volume = self.running_operation(id, generation)?;
         match volume.phase {
-            VolumePhase::Creating { .. } | VolumePhase::Expanding { .. } | VolumePhase::Deleting | VolumePhase::Replacing { .. } => {
+            VolumePhase::Creating { .. }
+            | VolumePhase::Expanding { .. }
+            | VolumePhase::Deleting
+            | VolumePhase::Replacing { .. } => {
                 volume.problem = Some(problem);
                 Ok(Response::Done)
             }
@@ -238,7 +247,9 @@ impl State {
             }
             VolumePhase::Expanding { .. } => volume.settle(),
             VolumePhase::Deleting if only_adopts => volume.settle(),
-            VolumePhase::Ready | VolumePhase::Deleting | VolumePhase::Replacing { .. } => return Err(stale(id, generation)),
+            VolumePhase::Ready | VolumePhase::Deleting | VolumePhase::Replacing { .. } => {
+                return Err(stale(id, generation));
+            }
         }
         self.record_failure(Failure { volume: id.clone(), appliance, generation, problem });
         Ok(Response::Done)
@@ -411,7 +422,9 @@ mod tests {
             limit_bytes,
             parameters,
             source: None,
-            appliance: Default::default(), tenant: None }
+            appliance: Default::default(),
+            tenant: None,
+        }
     }
 
     fn other_address() -> VolumeParameters {
@@ -608,7 +621,9 @@ mod tests {
             limit_bytes: None,
             parameters: VolumeParameters { is_preallocated: true, ..parameters() },
             source: None,
-            appliance: Default::default(), tenant: None };
+            appliance: Default::default(),
+            tenant: None,
+        };
         assert_eq!(create.since_version(), 7);
         assert!(matches!(Ledger::with_volume().apply(create).refusal(), Refusal::VolumeDiffers { .. }));
     }

@@ -66,7 +66,9 @@ fn eventful(version: u32) -> Ledger {
         limit_bytes: None,
         parameters: parameters(),
         source: Some(Source::Volume(volume(V))),
-        appliance: Default::default(), tenant: None });
+        appliance: Default::default(),
+        tenant: None,
+    });
     ledger.create("pvc-gone", 1);
     ledger.apply(Command::DeleteVolume { volume: volume("pvc-gone"), claim: None });
     let finding = Some(Finding { severity: Severity::Error, message: "m".to_owned() });
@@ -288,7 +290,9 @@ fn twins(mode: AttachmentMode, parameters: VolumeParameters, appliance: &str) ->
         limit_bytes: None,
         parameters: parameters.clone(),
         source,
-        appliance: ApplianceName::parse(appliance).unwrap(), tenant: None };
+        appliance: ApplianceName::parse(appliance).unwrap(),
+        tenant: None,
+    };
     let (id, volumes) = (SnapshotId::parse("s").unwrap(), [volume("v")].into());
     [
         publish(None, false),

@@ -12,12 +12,14 @@ pub(crate) struct Candidates<'a> {
     pub(super) left: Vec<&'a Arc<Appliance>>,
     /// The ledger has the volume in the one that is left.
     pub(crate) is_decided: bool,
+    /// See [`state_machine::Tenant::is_urgent`].
+    pub(crate) is_urgent: bool,
     reasons: BTreeMap<ApplianceName, String>,
 }
 
 impl<'a> Candidates<'a> {
     pub(super) fn new(all: &'a Appliances) -> Self {
-        Self { left: all.iter().collect(), is_decided: false, reasons: BTreeMap::new() }
+        Self { left: all.iter().collect(), is_decided: false, is_urgent: false, reasons: BTreeMap::new() }
     }
 
     /// `why` describes the pools that go.

@@ -96,7 +96,9 @@ impl Ledger {
                 limit_bytes: None,
                 parameters,
                 source: None,
-                appliance: Default::default(), tenant: None };
+                appliance: Default::default(),
+                tenant: None,
+            };
             let Response::Pending { generation } = ledger.commit(create) else { panic!("no intent") };
             ledger.commit(Command::SlotWasFree { volume: id.clone(), generation });
             ledger.commit(Command::VolumeCreated { volume: id, generation });

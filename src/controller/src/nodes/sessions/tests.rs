@@ -88,7 +88,9 @@ impl Fixture {
             limit_bytes: None,
             parameters,
             source: None,
-            appliance: Default::default(), tenant: None };
+            appliance: Default::default(),
+            tenant: None,
+        };
         let Response::Pending { generation } = leader.apply(create) else { panic!("not created") };
         leader.apply(Command::SlotWasFree { volume: volume(), generation });
         leader.apply(Command::VolumeCreated { volume: volume(), generation });

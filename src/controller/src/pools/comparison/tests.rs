@@ -49,7 +49,9 @@ fn ledger() -> State {
         limit_bytes: None,
         parameters: VolumeParameters::with_defaults(path, address, 4420),
         source: None,
-        appliance: Default::default(), tenant: None };
+        appliance: Default::default(),
+        tenant: None,
+    };
     apply(&mut state, create);
     let generation = state.last_generation();
     apply(&mut state, Command::SlotWasFree { volume: volume(), generation });

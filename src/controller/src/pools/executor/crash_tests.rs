@@ -52,7 +52,9 @@ fn create() -> Command {
         limit_bytes: None,
         parameters: parameters(),
         source: None,
-        appliance: Default::default(), tenant: None }
+        appliance: Default::default(),
+        tenant: None,
+    }
 }
 
 fn expand() -> Command {
@@ -123,9 +125,10 @@ impl World {
             Effect::BeginTerm { term } => {
                 Event::TermBegun { now_ms: 0, result: runner.begin_term(term).await }
             }
-            Effect::Perform { step, action, .. } => {
-                Event::Performed { key: key_of(&step), outcome: runner.run(&step, &action).await }
-            }
+            Effect::Perform { step, action, .. } => Event::Performed {
+                key: key_of(&step),
+                outcome: runner.run(&step, &action, &Wishes::default()).await,
+            },
             Effect::Propose { term, key, command } => {
                 // Raft commits only in the present term.
                 let committed = term == self.term;
@@ -214,6 +217,7 @@ async fn a_missing_disk_is_reported_and_not_recreated() {
     runner.backend.volumes.remove(&id(), &volume.parameters.volume_path).await.unwrap();
     let confirm = VolumeStep {
         label: None,
+        tenant: None,
         volume: id(),
         has_legacy_name: false,
         generation: volume.generation,
@@ -226,7 +230,7 @@ async fn a_missing_disk_is_reported_and_not_recreated() {
         },
         appliance: Default::default(),
     };
-    let outcome = runner.run(&confirm.into(), &Action::Step).await;
+    let outcome = runner.run(&confirm.into(), &Action::Step, &Wishes::default()).await;
     assert!(matches!(outcome, Outcome::Failed(BackendError::Conflict { .. })), "{outcome:?}");
     assert_eq!(world.disks().await, []);
 }

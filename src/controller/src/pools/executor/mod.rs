@@ -6,28 +6,32 @@
 
 mod made_exports;
 mod outcomes;
+mod replacement;
 mod runner;
 mod shell;
+mod wishes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use backend::BackendError;
 use backoff::Backoff;
-use state_machine::{Command, Generation, Problem, SnapshotContent, Step, Subject};
+use state_machine::{Command, Generation, Problem, ReplacementResult, SnapshotContent, Step, Subject};
 
 use crate::pools::problems::problem_of;
 pub(crate) use made_exports::MadeExports;
 use outcomes::{Next, next_after, record_problem};
+pub(crate) use replacement::image_source;
 pub(crate) use runner::StepRunner;
 pub(crate) use shell::Shell;
+pub(crate) use wishes::{Wishes, once_listed, requester_of};
 
 /// The delay after failed attempts.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 /// The number of failures after which the delay is the longest one.
 const FAILURES_TO_LONGEST: u32 = 6;
 
-/// Identifies a step. Generations are unique; the subject is part of the key for range lookups.
+/// Identifies a step. Only the volumes of one replacement share a generation.
 pub(crate) type Key = (Subject, Generation);
 
 #[derive(Debug)]
@@ -47,6 +51,8 @@ pub(crate) enum Outcome {
     Done,
     /// The appliance has the snapshot.
     Taken(SnapshotContent),
+    /// A replacement has come this far.
+    Replaced(ReplacementResult),
     /// The slot of a new volume already contains this.
     SlotTaken(String),
     /// What the appliance has of an inherited operation's volume: its size in bytes, which is 0 if it is unknown, or nothing.

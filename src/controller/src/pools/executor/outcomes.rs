@@ -1,7 +1,8 @@
 //! What follows an action on the appliance: the command that records it, an undo, or a retry.
 
 use state_machine::{
-    Command, Problem, ProblemKind, SnapshotStep, SnapshotStepKind, Step, StepKind, VolumePhase, VolumeStep,
+    Command, Problem, ProblemKind, ReplacementAction, ReplacementResult, SnapshotStep, SnapshotStepKind,
+    Step, StepKind, VolumePhase, VolumeStep,
 };
 
 use super::{Action, Outcome};
@@ -22,6 +23,8 @@ pub(super) fn next_after(step: &Step, action: &Action, outcome: Outcome) -> Next
                 format!("the pool has {what}, which is not in the ledger; if it is unused, remove it there");
             abandon(step, problem(ProblemKind::Conflict, &message))
         }
+        (Step::Volume(step), _, Outcome::Replaced(result)) => stepped(step, result),
+        (Step::Snapshot(_), _, Outcome::Replaced(_)) => return Next::Retry(unexpected()),
         (_, _, Outcome::Found(bytes)) => adopt(step, bytes),
         (_, Action::UndoCreate { because }, Outcome::Done | Outcome::Taken(_)) => {
             abandon(step, because.clone())
@@ -65,6 +68,14 @@ fn inherited() -> Problem {
     )
 }
 
+fn unexpected() -> Problem {
+    problem(ProblemKind::Unavailable, "the step has ended with the outcome of another kind of step")
+}
+
+fn stepped(step: &VolumeStep, result: ReplacementResult) -> Command {
+    Command::ReplacementStepped { volume: step.volume.clone(), generation: step.generation, result }
+}
+
 fn record_success(step: &VolumeStep) -> Command {
     let (volume, generation) = (step.volume.clone(), step.generation);
     match &step.kind {
@@ -76,11 +87,12 @@ fn record_success(step: &VolumeStep) -> Command {
             Command::ExportConfirmed { volume, node: node.clone(), generation }
         }
         StepKind::Adopt { .. } => Command::OperationAbandoned { volume, generation, problem: inherited() },
+        StepKind::Replace { .. } => Command::OperationFailed { volume, generation, problem: unexpected() },
         StepKind::Cut { node } => Command::CutConfirmed { volume, node: node.clone(), generation },
     }
 }
 
-/// A creation or an expansion that the appliance refuses for good is abandoned. Everything else is retried.
+/// A creation, an expansion or a preparation that the appliance refuses for good is abandoned. Everything else is retried.
 fn failed(step: &Step, problem: Problem) -> Next {
     let is_final = matches!(problem.kind, ProblemKind::Full | ProblemKind::Rejected);
     let is_conflict = problem.kind == ProblemKind::Conflict;
@@ -92,7 +104,11 @@ fn failed(step: &Step, problem: Problem) -> Next {
                 Next::Propose(abandon(step, Problem { kind: ProblemKind::Conflict, ..problem }))
             }
             StepKind::Expand { .. } => Next::Propose(abandon(step, problem)),
+            StepKind::Replace { action: ReplacementAction::Prepare, .. } => {
+                Next::Propose(stepped(of_volume, ReplacementResult::Refused(problem)))
+            }
             StepKind::Delete
+            | StepKind::Replace { .. }
             | StepKind::Adopt { .. }
             | StepKind::ConfirmExport { .. }
             | StepKind::Attach { .. }
@@ -133,6 +149,7 @@ pub(super) fn record_problem(step: &Step, problem: Problem) -> Command {
         | StepKind::Clone { .. }
         | StepKind::Expand { .. }
         | StepKind::Adopt { .. }
+        | StepKind::Replace { .. }
         | StepKind::Delete => Command::OperationFailed { volume, generation, problem },
     }
 }

@@ -4,14 +4,16 @@
 use std::collections::BTreeSet;
 
 use backend::{
-    Backend, BackendError, DiskSpec, ExportId, ExportSpec, Exports, Host, Keeping, Presence, SnapshotSpec,
+    Backend, BackendError, DiskSpec, ExportId, ExportSpec, Exports, Host, Keeping, Presence, Requester,
+    SnapshotSpec,
 };
 use state_machine::{
     ByteSize, CopySource, Generation, IdError, NodeId, Nqn, SnapshotStep, SnapshotStepKind, State, Step,
     StepKind, Volume, VolumeId, VolumeParameters, VolumePhase, VolumeStep,
 };
 
-use super::{Action, Outcome};
+use super::replacement::{Replacing, image_source};
+use super::{Action, Outcome, Wishes};
 
 #[derive(Clone)]
 pub(crate) struct StepRunner {
@@ -50,17 +52,17 @@ impl StepRunner {
     }
 
     /// Tries the action once.
-    pub(crate) async fn run(&self, step: &Step, action: &Action) -> Outcome {
+    pub(crate) async fn run(&self, step: &Step, action: &Action, wishes: &Wishes) -> Outcome {
         planted::point("step-before");
         let outcome = match step {
-            Step::Volume(step) => self.change_volume(step, action).await,
-            Step::Snapshot(step) => self.change_snapshot(step, action).await,
+            Step::Volume(step) => self.change_volume(step, action, wishes).await,
+            Step::Snapshot(step) => self.change_snapshot(step, action, wishes).await,
         };
         planted::point("step-after");
         outcome
     }
 
-    async fn change_snapshot(&self, step: &SnapshotStep, action: &Action) -> Outcome {
+    async fn change_snapshot(&self, step: &SnapshotStep, action: &Action, wishes: &Wishes) -> Outcome {
         let copies = match self.backend.require_copies() {
             Ok(copies) => copies,
             // An appliance that cannot copy has nothing of a refused snapshot.
@@ -72,7 +74,10 @@ impl StepRunner {
             volumes: step.volumes.clone(),
             reserved_percent: step.reserved_percent,
             taken_at_ms: Some(step.taken_at_ms),
+            requester: wishes.requester.clone(),
         };
+        // A snapshot that was never taken has no user who could miss it.
+        let is_kept = step.taken_at_ms > 0 && step.trash_seconds != Some(0) && !wishes.is_expired;
         match (action, step.kind) {
             (Action::Step, SnapshotStepKind::Take) => {
                 copies.take_snapshot(&spec).await.map_or_else(Outcome::Failed, Outcome::Taken)
@@ -85,23 +90,40 @@ impl StepRunner {
                 }
                 Err(error) => Outcome::Failed(error),
             },
-            (Action::UndoCreate { .. }, _) | (Action::Step, SnapshotStepKind::Delete) => {
-                copies.remove_snapshot(&spec).await.into()
-            }
+            (Action::Step, SnapshotStepKind::Delete) => match &self.backend.trash {
+                Some(trash) if is_kept => {
+                    trash.discard_snapshot(&spec, keeping(step.trash_seconds, wishes)).await.into()
+                }
+                Some(_) | None => copies.remove_snapshot(&spec).await.into(),
+            },
+            (Action::UndoCreate { .. }, _) => copies.remove_snapshot(&spec).await.into(),
         }
     }
 
-    async fn change_volume(&self, step: &VolumeStep, action: &Action) -> Outcome {
+    async fn change_volume(&self, step: &VolumeStep, action: &Action, wishes: &Wishes) -> Outcome {
         match (action, &step.kind) {
             (Action::UndoCreate { .. }, _) => self.undo_create(step).await.into(),
-            (Action::Step, StepKind::Delete) => self.remove(step).await.into(),
+            (Action::Step, StepKind::Delete) => self.remove(step, wishes).await.into(),
+            (Action::Step, StepKind::Replace { action, source, image, kept }) => {
+                let replace = async {
+                    let replacing = Replacing {
+                        trash: self.backend.require_trash()?,
+                        disk: self.disk_for(step, step.size, wishes)?,
+                        kept,
+                        source: image_source(source, image.clone()),
+                        keeping: keeping(step.parameters.trash_seconds, wishes),
+                    };
+                    replacing.run(*action).await
+                };
+                replace.await.map_or_else(Outcome::Failed, Outcome::Replaced)
+            }
             (Action::Step, StepKind::Adopt { phase }) => {
                 self.adopt(step, *phase).await.map_or_else(Outcome::Failed, Outcome::Found)
             }
             (Action::Step, StepKind::InspectSlot) => self.inspect(step).await,
-            (Action::Step, StepKind::Create) => self.create(step, None).await.into(),
-            (Action::Step, StepKind::Clone { from }) => self.create(step, Some(from)).await.into(),
-            (Action::Step, StepKind::Expand { to }) => self.expand(step, *to).await.into(),
+            (Action::Step, StepKind::Create) => self.create(step, None, wishes).await.into(),
+            (Action::Step, StepKind::Clone { from }) => self.create(step, Some(from), wishes).await.into(),
+            (Action::Step, StepKind::Expand { to }) => self.expand(step, *to, wishes).await.into(),
             (Action::Step, StepKind::ConfirmExport { hosts, .. }) => {
                 self.confirm_export(step, hosts).await.into()
             }
@@ -157,8 +179,13 @@ impl StepRunner {
 
     /// The slot was free after the creation was recorded in the ledger. So a backing file without a disk was
     /// left by an earlier attempt of this creation, and can be removed if the appliance agrees.
-    async fn create(&self, step: &VolumeStep, from: Option<&CopySource>) -> Result<(), BackendError> {
-        let spec = self.disk(step, step.size)?;
+    async fn create(
+        &self,
+        step: &VolumeStep,
+        from: Option<&CopySource>,
+        wishes: &Wishes,
+    ) -> Result<(), BackendError> {
+        let spec = self.disk_for(step, step.size, wishes)?;
         let source =
             from.map(|image| self.backend.require_copies().map(|copies| (copies, image))).transpose()?;
         let create = || match source {
@@ -168,7 +195,7 @@ impl StepRunner {
         let created = create().await;
         let is_lost = matches!(created, Err(BackendError::Unavailable { .. }));
         if planted::is(planted::Bug::CreateUndoneByRetry) && is_lost {
-            return self.remove(step).await;
+            return self.remove(step, wishes).await;
         }
         if !matches!(created, Err(BackendError::Conflict { .. })) {
             return created;
@@ -191,28 +218,24 @@ impl StepRunner {
     }
 
     /// A disk that is larger already, as after a growth by hand, keeps its size.
-    async fn expand(&self, step: &VolumeStep, to: ByteSize) -> Result<(), BackendError> {
-        let resized = self.backend.volumes.resize(&self.disk(step, to)?).await;
+    async fn expand(&self, step: &VolumeStep, to: ByteSize, wishes: &Wishes) -> Result<(), BackendError> {
+        let resized = self.backend.volumes.resize(&self.disk_for(step, to, wishes)?).await;
         if let Err(BackendError::Conflict { .. }) = resized
             && let Presence::Disk(disk) =
                 self.backend.volumes.presence(&step.volume, &step.parameters.volume_path).await?
             && let Some(larger) = ByteSize::at_least(disk.size_bytes).filter(|size| *size > to)
         {
-            return self.backend.volumes.resize(&self.disk(step, larger)?).await;
+            return self.backend.volumes.resize(&self.disk_for(step, larger, wishes)?).await;
         }
         resized
     }
 
-    async fn remove(&self, step: &VolumeStep) -> Result<(), BackendError> {
+    async fn remove(&self, step: &VolumeStep, wishes: &Wishes) -> Result<(), BackendError> {
         let directory = &step.parameters.volume_path;
         let Some(trash) = &self.backend.trash else {
             return self.backend.volumes.remove(&step.volume, directory).await;
         };
-        let label =
-            step.label.as_ref().and_then(|label| serde_json::to_string(label).ok()).unwrap_or_default();
-        trash
-            .discard(&step.volume, directory, Keeping { seconds: step.parameters.trash_seconds, label })
-            .await
+        trash.discard(&step.volume, directory, keeping(step.parameters.trash_seconds, wishes)).await
     }
 
     async fn undo_create(&self, step: &VolumeStep) -> Result<(), BackendError> {
@@ -262,6 +285,11 @@ impl StepRunner {
         Ok(DiskSpec { has_legacy_name, ..self.disk_of(&step.volume, &step.parameters, size)? })
     }
 
+    /// For a change that needs space.
+    fn disk_for(&self, step: &VolumeStep, size: ByteSize, wishes: &Wishes) -> Result<DiskSpec, BackendError> {
+        Ok(DiskSpec { requester: wishes.requester.clone(), ..self.disk(step, size)? })
+    }
+
     fn disk_of(
         &self,
         volume: &VolumeId,
@@ -277,8 +305,14 @@ impl StepRunner {
             nvme_port: parameters.nvme_port,
             is_preallocated: parameters.is_preallocated,
             is_read_only: parameters.is_read_only,
+            requester: Requester::default(),
         })
     }
+}
+
+fn keeping(seconds: Option<u32>, wishes: &Wishes) -> Keeping {
+    let Wishes { requester, label, details, .. } = wishes.clone();
+    Keeping { seconds, label, details, tenant: requester.tenant }
 }
 
 fn invalid_nqn(error: IdError) -> BackendError {

@@ -12,7 +12,9 @@ use state_machine::{ApplianceName, Command, POOL_VERSION, Response, State, Step,
 use tasks::Instant;
 use tokio::sync::mpsc;
 
+use super::wishes::Sources;
 use super::{Action, Effect, Event, Executor, Outcome, key_of, millis};
+use crate::kubernetes::observe::Observe;
 use crate::leading::{Duty, Led, LedAppliances, Supervisor};
 use crate::pools::appliance::record_capabilities;
 use crate::pools::export_check::DistrustedPools;
@@ -26,6 +28,7 @@ type LaneEvent = (ApplianceName, Event);
 
 pub(crate) struct Shell {
     replica: Replica,
+    observer: Arc<dyn Observe>,
     /// The appliances on which each attachment changes the export.
     restricting: BTreeSet<ApplianceName>,
     distrusted: Arc<DistrustedPools>,
@@ -42,6 +45,7 @@ struct Lane {
 #[derive(Clone)]
 struct Performer {
     replica: Replica,
+    sources: Sources,
     led: Led,
     events: mpsc::Sender<LaneEvent>,
     begun: Instant,
@@ -56,13 +60,18 @@ async fn timer(at: Option<Instant>) {
 }
 
 impl Shell {
-    pub(crate) fn new(replica: Replica, appliances: &Appliances, supervisor: Supervisor) -> Self {
+    pub(crate) fn new(
+        replica: Replica,
+        observer: Arc<dyn Observe>,
+        appliances: &Appliances,
+        supervisor: Supervisor,
+    ) -> Self {
         let restricting = appliances.iter().filter(|one| one.backend().restricts_hosts());
         let restricting = restricting.map(|one| one.name.clone()).collect();
         let distrusted = Arc::<DistrustedPools>::default();
         let on_leader = distrusted.clone();
         replica.amend_commands(Box::new(move |command, ledger| on_leader.amend(command, ledger)));
-        let shell = Self { replica, restricting, distrusted, supervisor };
+        let shell = Self { replica, observer, restricting, distrusted, supervisor };
         shell.distrust_seen_exports([]);
         shell
     }
@@ -99,7 +108,9 @@ impl Duty<LedAppliances> for Shell {
         let (mut applied, mut lanes) = (self.replica.watch_applied(), BTreeMap::new());
         for (name, led) in all {
             let (executor, first) = Executor::begin(led.term);
-            let performer = Performer { replica: self.replica.clone(), led, events: sender.clone(), begun };
+            let sources = Sources { replica: self.replica.clone(), observer: self.observer.clone() };
+            let performer =
+                Performer { replica: self.replica.clone(), sources, led, events: sender.clone(), begun };
             self.perform(&performer, first);
             lanes.insert(name, Lane { executor, performer });
         }
@@ -169,10 +180,12 @@ impl Performer {
                 Event::TermBegun { now_ms: millis(tasks::since(self.begun)), result }
             }
             Effect::Perform { term, step, action } => {
-                let outcome = match self.led.runner.run(&step, &action).await {
+                let wishes = self.sources.wishes(&step, &self.led.appliance).await;
+                let outcome = match self.led.runner.run(&step, &action, &wishes).await {
                     Outcome::Failed(error) => Outcome::Failed(self.led.appliance.named(error)),
                     outcome @ (Outcome::Done
                     | Outcome::Taken(_)
+                    | Outcome::Replaced(_)
                     | Outcome::SlotTaken(_)
                     | Outcome::Found(_)) => outcome,
                 };
@@ -213,7 +226,7 @@ fn log_outcome(term: u64, step: &Step, action: &Action, outcome: &Outcome) {
         Action::UndoCreate { .. } => "UndoCreate".to_owned(),
     };
     match outcome {
-        Outcome::Done | Outcome::Taken(_) => {
+        Outcome::Done | Outcome::Taken(_) | Outcome::Replaced(_) => {
             tracing::info!(volume, snapshot, generation, term, appliance, doing, "pool step completed")
         }
         Outcome::Found(bytes) => {

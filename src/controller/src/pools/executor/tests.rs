@@ -20,6 +20,7 @@ fn id() -> VolumeId {
 fn step(kind: StepKind, generation: u64) -> Step {
     Step::from(VolumeStep {
         label: None,
+        tenant: None,
         volume: id(),
         has_legacy_name: false,
         generation: Generation(generation),

@@ -8,7 +8,7 @@ use state_machine::*;
 use super::history::Kubernetes;
 use super::machine::Machine;
 use crate::pools::comparison::compare_and_repair;
-use crate::pools::executor::{Effect, Event, Executor, StepRunner, key_of};
+use crate::pools::executor::{Effect, Event, Executor, StepRunner, Wishes, key_of};
 use crate::pools::ownership::{Member, Standing};
 use crate::restore::import_plan::Planner;
 use crate::restore::import_rules::{Facts, NodeReports};
@@ -109,9 +109,10 @@ impl Cluster {
         while let Some(effect) = effects.pop() {
             let event = match effect {
                 Effect::BeginTerm { .. } => panic!("the server has refused the term"),
-                Effect::Perform { step, action, .. } => {
-                    Event::Performed { key: key_of(&step), outcome: self.runner.run(&step, &action).await }
-                }
+                Effect::Perform { step, action, .. } => Event::Performed {
+                    key: key_of(&step),
+                    outcome: self.runner.run(&step, &action, &Wishes::default()).await,
+                },
                 Effect::Propose { key, command, .. } => {
                     self.apply(command);
                     Event::Proposed { now_ms, key, committed: true }

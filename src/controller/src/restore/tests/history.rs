@@ -134,7 +134,9 @@ fn request(Cluster { ledger, states, .. }: &Cluster, random: &mut TestRng) -> Co
             limit_bytes: None,
             parameters,
             source,
-            appliance, tenant: None };
+            appliance,
+            tenant: None,
+        };
     };
     let node = NodeId::parse(NODES[below(2) as usize]).unwrap();
     match below(8) {

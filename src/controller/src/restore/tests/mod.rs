@@ -84,7 +84,9 @@ async fn a_restore_only_appends_zeros_to_a_smaller_volume_that_has_taken_a_name_
         limit_bytes: None,
         parameters: cluster::parameters(),
         source: None,
-        appliance: ApplianceName::default(), tenant: None };
+        appliance: ApplianceName::default(),
+        tenant: None,
+    };
     let mut backups = Vec::new();
     for command in
         [create(2 * BYTES), Command::DeleteVolume { volume: id.clone(), claim: None }, create(BYTES)]

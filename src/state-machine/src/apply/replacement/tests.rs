@@ -8,16 +8,12 @@ fn snapshot(of: &str) -> SnapshotId {
     SnapshotId::parse(&format!("of-{of}")).unwrap()
 }
 
-fn wanted(source: NewData) -> WantedData {
-    WantedData { source, is_undo: false, former_ids: Vec::new() }
-}
-
 fn own(id: &str) -> (VolumeId, WantedData) {
-    (volume(id), wanted(NewData::Snapshot(snapshot(id))))
+    (volume(id), NewData::Snapshot(snapshot(id)).into())
 }
 
 fn entry(into: &str) -> (VolumeId, WantedData) {
-    (volume(into), wanted(NewData::Entry(volume("pvc-entry"))))
+    (volume(into), NewData::Entry(volume("pvc-entry")).into())
 }
 
 fn begin<const N: usize>(volumes: [(VolumeId, WantedData); N]) -> Command {
@@ -77,11 +73,17 @@ impl Ledger {
                 Command::publish(id.clone(), node("a"), BLOCK_RWX, Observed::default(), None),
                 Command::ExpandVolume { volume: id.clone(), required: size(2), limit_bytes: None },
                 Command::DeleteVolume { volume: id.clone(), claim: None },
-                Command::CreateSnapshot { id: snapshot("new"), volumes: [id.clone()].into(), reserved_percent: None },
+                Command::CreateSnapshot {
+                    id: snapshot("new"),
+                    volumes: [id.clone()].into(),
+                    reserved_percent: None,
+                },
             ] {
                 assert!(self.refuses(command).contains("is RollingBack"));
             }
-            assert!(self.refuses(Command::DeleteSnapshot { id: snapshot(id.as_str()) }).contains("being copied"));
+            assert!(
+                self.refuses(Command::DeleteSnapshot { id: snapshot(id.as_str()) }).contains("being copied")
+            );
         }
     }
 }
@@ -135,7 +137,8 @@ fn one_refused_disk_abandons_all_and_the_last_undo_stays() {
 #[test]
 fn each_attachment_of_any_disk_refuses_the_whole_request() {
     let mut ledger = two_disks();
-    let refused = |ledger: &mut Ledger| assert!(ledger.refuses(begin([own(V), own(W)])).contains("attached to a"));
+    let refused =
+        |ledger: &mut Ledger| assert!(ledger.refuses(begin([own(V), own(W)])).contains("attached to a"));
     ledger.publish("a", BLOCK_RWX);
     refused(&mut ledger);
     ledger.connect("a", BLOCK_RWX);
@@ -160,7 +163,7 @@ fn a_repetition_changes_nothing_until_the_volume_was_attached() {
 #[test]
 fn bad_requests_are_refused_with_their_reason() {
     let mut ledger = two_disks();
-    let to = |id: SnapshotId| begin([(volume(V), wanted(NewData::Snapshot(id)))]);
+    let to = |id: SnapshotId| begin([(volume(V), NewData::Snapshot(id).into())]);
     let group = SnapshotId::for_group_name(&VolumeName::parse("both").unwrap());
     let many = (0..=MAX_REPLACED_VOLUMES).map(|number| own(&format!("pvc-{number}")));
     for (command, reason) in [
@@ -178,7 +181,11 @@ fn bad_requests_are_refused_with_their_reason() {
     assert!(ledger.refuses(begin([own(W)])).contains("still running"));
     assert!(ledger.refuses(begin([entry(V)])).contains("uses entry"));
     assert!(ledger.refuses(begin([own(V), entry(W)])).contains("other volumes"));
-    ledger.apply(Command::CreateSnapshot { id: snapshot("new"), volumes: [volume(V)].into(), reserved_percent: None });
+    ledger.apply(Command::CreateSnapshot {
+        id: snapshot("new"),
+        volumes: [volume(V)].into(),
+        reserved_percent: None,
+    });
     assert!(ledger.refuses(begin([own(V)])).contains("being copied"));
 
     let mut ledger = two_disks();
@@ -201,6 +208,7 @@ fn a_successor_gets_the_snapshots_of_the_volume_whose_data_it_has() {
     assert_eq!(ledger.volume().former_ids, former_ids[1..]);
     assert!(ledger.refuses(begin([to("pvc-large")])).contains("expand the claim"));
     ledger.replace(to("pvc-old"));
+    ledger.replace((volume(V), WantedData { of_any_volume: true, ..own(W).1 }));
 }
 
 #[test]
@@ -216,7 +224,8 @@ fn giving_up_frees_each_disk_with_the_data_that_it_has() {
         ledger.apply(Command::GiveUpReplacement { volume: volume(V), generation, by: "ann".to_owned() });
         assert_eq!(ledger.actions(), [ReplacementAction::Abandon]);
         ledger.report(V, generation, last.clone());
-        let has_new_data = |id| ledger.state.replacement_status(&volume(id), generation) == OperationStatus::Succeeded;
+        let has_new_data =
+            |id| ledger.state.replacement_status(&volume(id), generation) == OperationStatus::Succeeded;
         assert_eq!((has_new_data(V), has_new_data(W)), (last == Finished, true));
         assert_eq!(ledger.state.volumes().unsettled().count(), 0);
     }
