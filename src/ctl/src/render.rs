@@ -307,6 +307,12 @@ pub(crate) fn volume(volume: &Volume) -> String {
         facts.row(["read-only restore".to_owned(), meaning.to_owned()]);
     }
     facts.row(["phase".to_owned(), volume.phase.clone()]);
+    if let Some(source) = &volume.rolling_back_to {
+        facts.row(["rolling back to".to_owned(), source.clone()]);
+    }
+    if !volume.former_ids.is_empty() {
+        facts.row(["former IDs".to_owned(), volume.former_ids.join(", ")]);
+    }
     facts.row(["generation".to_owned(), volume.generation.to_string()]);
     facts.row(["problem".to_owned(), volume.problem.clone()]);
     facts.row(["force-detached".to_owned(), volume.cut_off_nodes.join(", ")]);

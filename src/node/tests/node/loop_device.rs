@@ -427,6 +427,24 @@ async fn a_foreign_mount_at_the_staging_path_is_left_alone() {
 
 #[tokio::test]
 #[ignore = "needs root or file system tools: tests/all runs it"]
+async fn a_file_system_from_before_an_expansion_grows_after_a_rollback() {
+    let mut machine = Machine::start().await;
+    machine.stage(&writer("xfs")).await.unwrap();
+    machine.unstage().await.unwrap();
+    File::options().write(true).open(&machine.image).unwrap().set_len(1 << 30).unwrap();
+    for was_replaced in [false, true] {
+        let mut request = stage(&machine.staging, writer("xfs"));
+        request.publish_context.insert("was_replaced".to_owned(), was_replaced.to_string());
+        machine.node.client.node_stage_volume(request).await.unwrap();
+        machine.publish(&writer("xfs"), false).await.unwrap();
+        assert_eq!(machine.total_bytes().await > 800 << 20, was_replaced);
+        machine.unpublish().await.unwrap();
+        machine.unstage().await.unwrap();
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn file_systems_grow_while_they_are_used() {
     for fs_type in ["ext4", "xfs"] {
         let mut machine = Machine::start().await;

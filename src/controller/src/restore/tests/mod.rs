@@ -7,6 +7,7 @@
 mod cluster;
 mod history;
 mod machine;
+mod rollbacks;
 
 use std::collections::BTreeSet;
 use std::fs;

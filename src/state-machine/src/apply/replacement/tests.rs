@@ -258,7 +258,7 @@ fn a_snapshot_keeps_its_volumes_time_for_the_trash_from_version_9_on() {
         (9, [Some(0), Some(0)], Some(0)),
         (9, [Some(0), Some(60)], Some(60)),
         (9, [Some(0), None], None),
-        (8, [Some(0), Some(0)], None),
+        (8, [Some(60), Some(60)], None),
     ] {
         let mut ledger = two_disks();
         ledger.state.cluster_version = version;
@@ -269,5 +269,7 @@ fn a_snapshot_keeps_its_volumes_time_for_the_trash_from_version_9_on() {
         let volumes = [V, W].map(volume).into();
         ledger.apply(Command::CreateSnapshot { id: id.clone(), volumes, reserved_percent: None });
         assert_eq!(ledger.state.snapshots()[&id].trash_seconds, expected);
+        let [Step::Snapshot(step)] = &plan(&ledger.state)[..] else { panic!("not one step") };
+        assert_eq!(step.trash_seconds, if version < 9 { Some(0) } else { expected });
     }
 }
