@@ -21,6 +21,11 @@ pub(crate) const FLAGS: [&str; 3] = ["--kubeconfig", "--context", "--driver-name
 pub(crate) const OF_DRIVER: &str = "--selector=app.kubernetes.io/name=rds-csi";
 /// `exec` and `logs` hang if the pod's node is dead.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// Kubernetes looks at a pending claim every 15 s.
+const PATIENCE: Duration = Duration::from_secs(120);
+const OBJECT_POLL: Duration = Duration::from_millis(500);
+/// For `ctl`: below [`TIMEOUT`].
+pub(crate) const CTL_DEADLINE: &str = "--deadline=25";
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Runs `rds-csi` until it ends or the input does. Without a terminal, no signal reaches a process in a pod when kubectl ends.
 const UNTIL_END_OF_INPUT: &str = r#"exec 3<&0
@@ -74,7 +79,22 @@ impl Kubectl {
             json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string().as_bytes(),
         )?;
         input.rewind()?;
-        output_with(self.command().args(["create", "--filename=-"]).args(flags), input.into()).map(drop)
+        output_with(self.command().args(["create", "--filename=-"]).args(flags), input.into(), TIMEOUT)
+            .map(drop)
+    }
+
+    /// Merges `change` into an object. With a manager of its own, as GitOps tools remove the fields that kubectl manages.
+    pub(crate) fn patch(&self, object: &[&str], change: &Value) -> Result<()> {
+        let flags = ["--type=merge", "--field-manager=rds-csi", &format!("--patch={change}")];
+        output(self.command().arg("patch").args(object).args(flags)).map(drop)
+    }
+
+    /// As [`Self::get`], for a kind that the cluster may not have.
+    pub(crate) fn get_custom<T: DeserializeOwned + Default>(&self, words: &[&str]) -> Result<Option<T>> {
+        match self.get(words) {
+            Err(error) if error.to_string().contains("doesn't have a resource type") => Ok(None),
+            found => found,
+        }
     }
 
     pub(crate) fn run(&self, words: &[&str]) -> Result<String> {
@@ -171,6 +191,18 @@ impl Controller<'_> {
         json::parse(&output_name(words), self.ctl_json(words)?)
     }
 
+    /// As [`Self::ctl_strictly`], for a command that may take this long.
+    pub(crate) fn ctl_within<T: DeserializeOwned + Default>(
+        &self,
+        limit: Duration,
+        words: &[&str],
+    ) -> Result<T> {
+        let mut command = self.exec(&[]);
+        command.args(["ctl", "--output=json"]).args(words).arg(format!("--deadline={}", limit.as_secs()));
+        let text = output_with(&mut command, Stdio::null(), limit + TIMEOUT)?;
+        json::parse(&output_name(words), serde_json::from_str(&text).context("ctl printed no JSON")?)
+    }
+
     pub(crate) fn ctl_json(&self, words: &[&str]) -> Result<Value> {
         let text = output(self.exec(&[]).args(["ctl", "--output=json"]).args(words))?;
         serde_json::from_str(&text).context("ctl printed no JSON")
@@ -202,6 +234,22 @@ impl Controller<'_> {
     }
 }
 
+/// The end of the time that Kubernetes' controllers get for a step.
+pub(crate) fn patience() -> Instant {
+    Instant::now() + PATIENCE
+}
+
+/// Returns `false` if `is_done` has not held by then.
+pub(crate) fn wait(until: Instant, mut is_done: impl FnMut() -> Result<bool>) -> Result<bool> {
+    while !is_done()? {
+        if Instant::now() >= until {
+            return Ok(false);
+        }
+        sleep(OBJECT_POLL);
+    }
+    Ok(true)
+}
+
 fn output_name(words: &[&str]) -> String {
     format!("the output of `ctl {}`", words.first().unwrap_or(&""))
 }
@@ -212,21 +260,21 @@ fn spawn(command: &mut Command) -> Result<Child> {
 
 /// The command's output; if it fails, its error output is the error.
 pub(crate) fn output(command: &mut Command) -> Result<String> {
-    output_with(command, Stdio::null())
+    output_with(command, Stdio::null(), TIMEOUT)
 }
 
-fn output_with(command: &mut Command, input: Stdio) -> Result<String> {
+fn output_with(command: &mut Command, input: Stdio, timeout: Duration) -> Result<String> {
     let (stdout, stderr) = (tempfile::tempfile()?, tempfile::tempfile()?);
     command.stdin(input).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
     let (mut child, begun) = (spawn(command)?, Instant::now());
     while child.try_wait()?.is_none() {
-        if begun.elapsed() > TIMEOUT {
+        if begun.elapsed() > timeout {
             child.kill()?;
             child.wait()?;
             bail!(
                 "{} did not finish within {} s. {}",
                 command.get_program().display(),
-                TIMEOUT.as_secs(),
+                timeout.as_secs(),
                 read(stderr)?
             );
         }

@@ -1,5 +1,5 @@
 //! `kubectl rds`: `rds-csi ctl` through the user's kubeconfig, a check of the cluster, a benchmark, explanations of
-//! claims, and archives for bug reports.
+//! claims, ways back to earlier data, and archives for bug reports.
 //!
 //! Every request goes through `kubectl`, and `ctl` runs in a controller's pod. So the plugin supports each way to log in
 //! that kubectl does, and the operator's key never leaves the cluster.
@@ -8,11 +8,15 @@ mod bench;
 mod bundle;
 mod check;
 mod complete;
+mod entries;
 mod explain;
 mod json;
 mod kubectl;
 mod objects;
 mod pair;
+mod quantity;
+mod replacement;
+mod rollback;
 mod scratch;
 mod undelete;
 
@@ -22,6 +26,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, ensure};
 use clap::{CommandFactory, Parser, Subcommand};
+use jiff::Timestamp;
 
 use kubectl::Kubectl;
 
@@ -45,6 +50,7 @@ Examples:
   kubectl rds pools
   kubectl rds volumes -o json
   kubectl rds undelete my-vms/my-disk
+  kubectl rds rollback vm my-vm -n my-vms --to my-snapshot
   kubectl rds backup - > ledger.backup"
 )]
 struct Arguments {
@@ -67,8 +73,11 @@ enum Action {
     /// Show who holds a volume, what it waits for, and what to do
     #[command(subcommand)]
     Explain(explain::Subject),
-    /// Bring deleted claims back with their data; `kubectl rds trash` lists them
+    /// Bring deleted claims and snapshots back with their data; `kubectl rds trash` lists them
     Undelete(undelete::Options),
+    /// Take a claim or a VM back to a snapshot, or undo that; the present data is kept in the trash
+    #[command(subcommand)]
+    Rollback(rollback::Subject),
     /// Write an archive with settings, states, logs and events for a bug report; it reads no Secrets
     Bundle {
         /// A file that does not exist yet [default: rds-csi-TIME.tar.gz]
@@ -105,6 +114,7 @@ fn run(Arguments { kubectl, action }: Arguments) -> Result<ExitCode> {
         Action::Bench(options) => print(&bench::run(&kubectl, &options)?)?,
         Action::Explain(subject) => print(&explain::run(&kubectl, &subject)?)?,
         Action::Undelete(options) => undelete::run(&kubectl, &options)?,
+        Action::Rollback(subject) => print(&text::printable(&rollback::run(&kubectl, &subject)?))?,
         Action::Bundle { file } => print(&bundle::write(&kubectl, file)?)?,
         Action::Ctl(words) => {
             let words = command_first(&words);
@@ -119,6 +129,16 @@ fn run(Arguments { kubectl, action }: Arguments) -> Result<ExitCode> {
 /// Volumes, findings and orphans of 0.2.0 name no appliance.
 fn appliance_or_default(name: &str) -> &str {
     if name.is_empty() { DEFAULT_APPLIANCE } else { name }
+}
+
+/// For a message about an object that the user has named.
+fn place(namespace: Option<&str>) -> String {
+    namespace.map_or_else(|| "the context's namespace; add -n".to_owned(), |name| format!("namespace {name}"))
+}
+
+/// A time of `ctl`, to the second.
+fn time(unix_ms: u64) -> Timestamp {
+    Timestamp::from_second((unix_ms / 1_000).cast_signed()).unwrap_or_default()
 }
 
 fn print(text: &str) -> Result<()> {

@@ -5,9 +5,17 @@ use std::collections::BTreeMap;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use types::{DataSource, VM_STATE_LABEL};
 
 use crate::json::{self, partial};
 use crate::{DRIVER, appliance_or_default};
+
+pub(crate) const VMS: &str = "virtualmachines.kubevirt.io";
+pub(crate) const VMIS: &str = "virtualmachineinstances.kubevirt.io";
+pub(crate) const VOLUME_SNAPSHOTS: &str = "volumesnapshots.snapshot.storage.k8s.io";
+pub(crate) const SNAPSHOT_CONTENTS: &str = "volumesnapshotcontents.snapshot.storage.k8s.io";
+/// The annotation with the claim of an undeleted VolumeSnapshot, whose source is only a content.
+pub(crate) const SNAPSHOT_OF: &str = "rds.csi.srvlab.io/snapshot-of";
 
 pub(crate) type Labels = BTreeMap<String, String>;
 
@@ -23,8 +31,12 @@ pub(crate) type Claim = Object<ClaimSpec, ClaimStatus>;
 pub(crate) type Node = Object<NodeSpec, NodeStatus>;
 pub(crate) type PersistentVolume = Object<PersistentVolumeSpec, PersistentVolumeStatus>;
 pub(crate) type Pod = Object<PodSpec, PodStatus>;
+pub(crate) type SnapshotContent = Object<SnapshotContentSpec, SnapshotContentStatus>;
 pub(crate) type Vm = Object<VmSpec>;
 pub(crate) type Vmi = Object<VmiSpec, VmiStatus>;
+pub(crate) type VmSnapshot = Object<VmSnapshotSpec, VmSnapshotStatus>;
+pub(crate) type VmSnapshotContent = Object<VmSnapshotContentSpec>;
+pub(crate) type VolumeSnapshot = Object<VolumeSnapshotSpec, VolumeSnapshotStatus>;
 pub(crate) type VolumeAttachment = Object<VolumeAttachmentSpec, VolumeAttachmentStatus>;
 /// A StatefulSet or a DaemonSet.
 pub(crate) type Workload = Object<WorkloadSpec, WorkloadStatus>;
@@ -44,10 +56,22 @@ partial! {
         annotations: Labels,
         creation_timestamp: String,
         deletion_timestamp: Option<String>,
+        resource_version: String,
+        finalizers: Vec<String>,
     }
     struct Condition { r#type: String, status: String }
 
-    struct ClaimSpec { volume_name: String, storage_class_name: String, access_modes: Vec<String>, volume_mode: String }
+    struct ClaimSpec {
+        volume_name: String,
+        storage_class_name: String,
+        volume_attributes_class_name: Option<String>,
+        access_modes: Vec<String>,
+        volume_mode: String,
+        resources: ClaimResources,
+        data_source_ref: Option<DataSource>,
+    }
+    struct ClaimResources { requests: Storage }
+    struct Storage { storage: String }
     struct ClaimStatus { phase: String, conditions: Vec<Condition> }
 
     struct Event {
@@ -133,6 +157,13 @@ partial! {
     /// Of a container's state, or of a failed attachment.
     struct Report { reason: String, message: String }
 
+    struct VolumeSnapshotSpec { source: SnapshotSource }
+    struct SnapshotSource { persistent_volume_claim_name: String, volume_snapshot_content_name: String, snapshot_handle: String }
+    struct VolumeSnapshotStatus { bound_volume_snapshot_content_name: String, ready_to_use: bool, creation_time: String }
+    struct SnapshotContentSpec { driver: String, volume_snapshot_ref: Reference, source: SnapshotSource, source_volume_mode: String }
+    struct SnapshotContentStatus { snapshot_handle: String }
+    struct SnapshotClass { driver: String, deletion_policy: String }
+
     struct StorageClass {
         provisioner: String,
         parameters: ClassParameters,
@@ -145,11 +176,16 @@ partial! {
     struct VmTemplate { spec: VmiSpec }
     struct VmiSpec { domain: Domain, volumes: Vec<VmVolume> }
     struct Domain { firmware: Firmware }
-    struct Firmware { uuid: String }
-    struct VmVolume { persistent_volume_claim: ClaimSource, data_volume: Reference, ephemeral: EphemeralDisk, memory_dump: ClaimSource }
+    struct Firmware { uuid: String, serial: String }
+    struct VmVolume { name: String, persistent_volume_claim: ClaimSource, data_volume: Reference, ephemeral: EphemeralDisk, memory_dump: ClaimSource }
     struct EphemeralDisk { persistent_volume_claim: ClaimSource }
     struct VmiStatus { volume_status: Vec<VmVolumeStatus> }
     struct VmVolumeStatus { persistent_volume_claim_info: ClaimSource }
+    struct VmSnapshotSpec { source: Reference }
+    struct VmSnapshotStatus { virtual_machine_snapshot_content_name: String, ready_to_use: bool, creation_time: String }
+    struct VmSnapshotContentSpec { source: VmSnapshotSource, volume_backups: Vec<VolumeBackup> }
+    struct VmSnapshotSource { virtual_machine: Vm }
+    struct VolumeBackup { volume_name: String, volume_snapshot_name: String, persistent_volume_claim: Object }
 
     struct VolumeAttachmentSpec { attacher: String, node_name: String, source: AttachmentSource }
     struct AttachmentSource { persistent_volume_name: String }
@@ -201,6 +237,47 @@ impl<Spec, Status> Object<Spec, Status> {
     }
 }
 
+impl Claim {
+    /// Whether KubeVirt takes it for the VM's TPM and EFI state. Its first releases had a fixed name, and no label.
+    pub(crate) fn is_state_of(&self, vm: &str) -> bool {
+        let is_its =
+            self.label(VM_STATE_LABEL) == Some(vm) || self.name() == format!("{VM_STATE_LABEL}-{vm}");
+        is_its && !self.is_being_deleted()
+    }
+
+    pub(crate) fn is_block(&self) -> bool {
+        self.spec.volume_mode == "Block"
+    }
+}
+
+impl VmVolume {
+    /// `None` unless it is a disk that the guest writes to a claim.
+    pub(crate) fn claim(&self) -> Option<&str> {
+        let names = [&self.persistent_volume_claim.claim_name, &self.data_volume.name];
+        names.into_iter().map(String::as_str).find(|name| !name.is_empty())
+    }
+}
+
+impl Vm {
+    pub(crate) fn volumes(&self) -> &[VmVolume] {
+        &self.spec.template.spec.volumes
+    }
+
+    pub(crate) fn firmware(&self) -> &Firmware {
+        &self.spec.template.spec.domain.firmware
+    }
+}
+
+impl VolumeSnapshot {
+    /// The name of the claim that it was taken of; empty if that is unknown.
+    pub(crate) fn claim(&self) -> &str {
+        match self.spec.source.persistent_volume_claim_name.as_str() {
+            "" => self.annotation(SNAPSHOT_OF).unwrap_or_default(),
+            name => name,
+        }
+    }
+}
+
 impl Node {
     pub(crate) fn is_ready(&self) -> bool {
         has_ready(&self.status.conditions)
@@ -210,6 +287,16 @@ impl Node {
 impl Pod {
     pub(crate) fn is_ready(&self) -> bool {
         has_ready(&self.status.conditions)
+    }
+
+    /// Whether it has this claim of its namespace, and has not ended.
+    pub(crate) fn uses(&self, claim: &str) -> bool {
+        let is_claim = |volume: &PodVolume| {
+            volume.persistent_volume_claim.claim_name == claim
+                || volume.ephemeral.is_some() && format!("{}-{}", self.name(), volume.name) == claim
+        };
+        self.spec.volumes.iter().any(is_claim)
+            && !["Succeeded", "Failed"].contains(&self.status.phase.as_str())
     }
 
     /// For the plugin's own pods, which have one container.
@@ -234,6 +321,10 @@ impl PersistentVolume {
     /// The namespace and the name; both are empty without a claim.
     pub(crate) fn claim(&self) -> (&str, &str) {
         self.spec.claim_ref.as_ref().map_or(("", ""), |claim| (&claim.namespace, &claim.name))
+    }
+
+    pub(crate) fn is_bound_to(&self, claim: &Claim) -> bool {
+        self.spec.claim_ref.as_ref().is_some_and(|bound| bound.uid == claim.metadata.uid)
     }
 
     /// The node of a local volume.

@@ -31,7 +31,8 @@ fn reported(what: &str, message: &str, reason: Option<Reason>) -> Option<Finding
     }
     let next = match reason {
         Some(Reason::PoolFull) => {
-            "The pool is full. Request a smaller size, or free space: see `kubectl rds orphans` and `kubectl rds snapshots`."
+            "The pool is full. Request a smaller size, or free space: see `kubectl rds trash`, `kubectl rds orphans` and \
+             `kubectl rds snapshots`. If the trash has this claim's earlier data, see docs/trash.md#if-the-claim-exists-again."
         }
         Some(Reason::PoolUnavailable) => CHECK_APPLIANCE,
         Some(Reason::InvalidArgument) => {
@@ -254,6 +255,20 @@ impl Facts {
 
     fn of_operation(&self) -> Option<Finding> {
         let volume = self.volume.as_ref()?;
+        if let Some(source) = &volume.rolling_back_to {
+            let why = if volume.problem.is_empty() {
+                String::new()
+            } else {
+                format!(" It waits: {}", volume.problem)
+            };
+            return finding(
+                format!(
+                    "The volume is being rolled back to {source}, and cannot be attached until then.{why}"
+                ),
+                "The leader completes it once all pools of the rollback answer. Repeat the command to wait for that. See \
+                 docs/rollback.md#interruptions.",
+            );
+        }
         let phase = &volume.phase;
         let resizing = self
             .claim

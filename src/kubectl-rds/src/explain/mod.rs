@@ -17,9 +17,9 @@ use proto::status::Report;
 
 use crate::kubectl::Kubectl;
 use crate::objects::{
-    Claim, Event, Node, PersistentVolume, Pod, PodVolume, StorageClass, Vm, Vmi, VolumeAttachment,
+    Claim, Event, Node, PersistentVolume, Pod, StorageClass, VMIS, VMS, Vm, Vmi, VolumeAttachment,
 };
-use crate::{DEFAULT_APPLIANCE, DRIVER, appliance_or_default, pair};
+use crate::{DEFAULT_APPLIANCE, DRIVER, appliance_or_default, pair, place};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Subject {
@@ -89,8 +89,8 @@ pub(crate) fn run(kubectl: &Kubectl, subject: &Subject) -> Result<String> {
 
 fn explain_vm(kubectl: &Kubectl, name: &str, namespace: Option<&str>) -> Result<String> {
     let in_namespace = format!("--namespace={}", namespace.unwrap_or_default());
-    let vm: Option<Vm> = kubectl.get(&["virtualmachines.kubevirt.io", name, &in_namespace])?;
-    let vmi: Option<Vmi> = kubectl.get(&["virtualmachineinstances.kubevirt.io", name, &in_namespace])?;
+    let vm: Option<Vm> = kubectl.get(&[VMS, name, &in_namespace])?;
+    let vmi: Option<Vmi> = kubectl.get(&[VMIS, name, &in_namespace])?;
     ensure!(vm.is_some() || vmi.is_some(), "there is no VM {name} in {}", place(namespace));
     let vm = vm.unwrap_or_default();
     let vmi = vmi.unwrap_or_default();
@@ -119,10 +119,6 @@ fn claims_of<'a>(vm: &'a Vm, vmi: &'a Vmi) -> BTreeSet<&'a str> {
     let of_status =
         vmi.status.volume_status.iter().map(|volume| &volume.persistent_volume_claim_info.claim_name);
     of_specs.chain(of_status).map(String::as_str).filter(|name| !name.is_empty()).collect()
-}
-
-fn place(namespace: Option<&str>) -> String {
-    namespace.map_or_else(|| "the context's namespace; add -n".to_owned(), |name| format!("namespace {name}"))
 }
 
 fn explain(kubectl: &Kubectl, mut facts: Facts) -> Result<String> {
@@ -180,14 +176,8 @@ impl Facts {
 
     fn add_users(&mut self, kubectl: &Kubectl) -> Result<()> {
         let Some(claim) = &self.claim else { return Ok(()) };
-        self.pods = kubectl.list(&["pods", "--namespace", claim.namespace()], |pod: &Pod| {
-            let is_claim = |volume: &PodVolume| {
-                volume.persistent_volume_claim.claim_name == claim.name()
-                    || volume.ephemeral.is_some() && format!("{}-{}", pod.name(), volume.name) == claim.name()
-            };
-            pod.spec.volumes.iter().any(is_claim)
-                && !["Succeeded", "Failed"].contains(&pod.status.phase.as_str())
-        })?;
+        self.pods =
+            kubectl.list(&["pods", "--namespace", claim.namespace()], |pod: &Pod| pod.uses(claim.name()))?;
         self.events = kubectl.list(&["events", "--namespace", claim.namespace()], |event: &Event| {
             event.is_about(&claim.metadata)
                 || event.is_warning() && self.pods.iter().any(|pod| event.is_about(&pod.metadata))

@@ -302,3 +302,13 @@ fn the_recorded_output_of_each_release_is_read() {
     }
     assert!(attachments > 0);
 }
+
+#[test]
+fn a_rollback_is_the_cause_of_a_refused_attachment() {
+    let mut facts = attached("True", "");
+    facts.volume = typed!({"phase": "Ready", "rolling_back_to": "snapshot s-1", "problem": "no answer"});
+    facts.volume_attachments = vec![typed!({"status": {"attachError": {"message": "aborted"}}})];
+    let text = text(&facts);
+    assert!(text.contains("rolled back to snapshot s-1") && text.contains("answer"), "{text}");
+    assert_eq!(text.matches("Cause").count(), 1, "{text}");
+}

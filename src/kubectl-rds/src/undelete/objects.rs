@@ -2,35 +2,72 @@
 
 use proto::operator::v1::UndeleteReply;
 use serde_json::{Value, json};
+use types::{VM_IDENTITY_ANNOTATION, VM_STATE_LABEL};
 
-use super::choice::{VM_STATE, Wanted};
-use crate::DRIVER;
-use crate::objects::{Claim, StorageClass};
+use super::cdi;
+use super::choice::Wanted;
+use crate::objects::{Claim, Labels, StorageClass};
+use crate::{DRIVER, quantity};
 
-fn storage(volume: &UndeleteReply) -> Value {
-    let bytes = volume.size_bytes;
-    // Kubernetes shortens a quantity only within its kind of unit.
-    json!({"storage": if bytes.is_multiple_of(1024) { format!("{}Ki", bytes / 1024) } else { bytes.to_string() }})
-}
-
+/// Kubernetes refuses a manifest that changes the source of a bound claim, or lowers its request.
 pub(super) fn claim(wanted: &Wanted, volume: &UndeleteReply) -> Value {
-    // With this, CDI lets a DataVolume of the same name take the claim as it is.
-    let annotations = json!({"cdi.kubevirt.io/storage.populatedFor": wanted.name});
-    let labels = Value::from_iter(wanted.state_of().map(|vm| (VM_STATE, vm)));
+    let details = &wanted.details;
+    // A larger request, as during an expansion, would never be bound.
+    let fits = |request: &String| quantity::bytes(request).is_some_and(|bytes| bytes <= volume.size_bytes);
+    let request = details.requested.clone().filter(fits).unwrap_or_else(|| quantity::of(volume.size_bytes));
+    let mut spec = json!({
+        "volumeName": wanted.id(),
+        "storageClassName": wanted.class,
+        "volumeAttributesClassName": details.attributes_class,
+        "accessModes": wanted.access_modes,
+        "volumeMode": wanted.volume_mode,
+        "resources": {"requests": {"storage": request}},
+    });
+    let (mut labels, mut annotations) = (Labels::new(), Labels::new());
+    if !wanted.is_renamed() {
+        (labels, annotations) = (details.labels.clone(), details.annotations.clone());
+        spec["dataSource"] = json!(details.data_source);
+        spec["dataSourceRef"] = json!(details.data_source_ref);
+    }
+    labels.extend(wanted.state_of().map(|vm| (VM_STATE_LABEL.to_owned(), vm.to_owned())));
+    annotations.retain(|key, _| !cdi::resumes_work(key));
+    annotations.extend(cdi::marks(&wanted.name, &annotations, details.data_source_ref.as_ref()));
+    annotations.extend(identity(wanted));
     json!({
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
         "metadata": {"namespace": wanted.namespace, "name": wanted.name, "labels": labels, "annotations": annotations},
-        "spec": {
-            "volumeName": wanted.id(),
-            "storageClassName": wanted.class,
-            "accessModes": wanted.access_modes,
-            "volumeMode": wanted.volume_mode,
-            "resources": {"requests": storage(volume)},
-        },
+        "spec": without_nulls(spec),
     })
 }
 
+/// The annotation from which the controllers' webhook gives a new VM its firmware.
+pub(super) fn identity(wanted: &Wanted) -> Option<(String, String)> {
+    Some((VM_IDENTITY_ANNOTATION.to_owned(), json!(wanted.identity()?).to_string()))
+}
+
+pub(super) fn without_nulls(mut object: Value) -> Value {
+    if let Value::Object(fields) = &mut object {
+        fields.retain(|_, field| !field.is_null());
+    }
+    object
+}
+
+pub(super) fn reclaim_policy(class: &StorageClass) -> &str {
+    class.reclaim_policy.as_deref().unwrap_or("Retain")
+}
+
+pub(super) fn reference_to(claim: &Claim) -> Value {
+    json!({
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "namespace": claim.namespace(),
+        "name": claim.name(),
+        "uid": claim.metadata.uid,
+    })
+}
+
+/// It has the name that the claim asks for.
 pub(super) fn persistent_volume(
     wanted: &Wanted,
     volume: &UndeleteReply,
@@ -38,19 +75,14 @@ pub(super) fn persistent_volume(
     class: &StorageClass,
 ) -> Value {
     let mut spec = json!({
-        "capacity": storage(volume),
+        "capacity": {"storage": quantity::of(volume.size_bytes)},
+        "volumeAttributesClassName": claim.spec.volume_attributes_class_name,
         "storageClassName": claim.spec.storage_class_name,
         "accessModes": claim.spec.access_modes,
         "volumeMode": claim.spec.volume_mode,
         "mountOptions": wanted.entry.mount_options,
-        "persistentVolumeReclaimPolicy": class.reclaim_policy.as_deref().unwrap_or("Retain"),
-        "claimRef": {
-            "apiVersion": "v1",
-            "kind": "PersistentVolumeClaim",
-            "namespace": claim.namespace(),
-            "name": claim.name(),
-            "uid": claim.metadata.uid,
-        },
+        "persistentVolumeReclaimPolicy": reclaim_policy(class),
+        "claimRef": reference_to(claim),
         "csi": {"driver": DRIVER, "volumeHandle": wanted.id(), "volumeAttributes": volume.volume_attributes},
     });
     if claim.spec.volume_mode != "Block" {
@@ -62,7 +94,11 @@ pub(super) fn persistent_volume(
     if !terms.is_empty() {
         spec["nodeAffinity"] = json!({"required": {"nodeSelectorTerms": [{"matchExpressions": terms}]}});
     }
+    named_volume(&claim.spec.volume_name, without_nulls(spec))
+}
+
+pub(super) fn named_volume(name: &str, spec: Value) -> Value {
     // The provisioner deletes only what has this annotation.
-    let metadata = json!({"name": wanted.id(), "annotations": {"pv.kubernetes.io/provisioned-by": DRIVER}});
+    let metadata = json!({"name": name, "annotations": {"pv.kubernetes.io/provisioned-by": DRIVER}});
     json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": metadata, "spec": spec})
 }

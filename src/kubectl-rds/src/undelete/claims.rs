@@ -1,0 +1,151 @@
+//! Gives each claim its data.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use proto::operator::v1::UndeleteReply;
+use serde_json::json;
+
+use super::choice::Wanted;
+use super::places::{self, Place, Step};
+use super::{Cluster, cdi, objects, swap};
+use crate::kubectl::{self, CTL_DEADLINE, Kubectl};
+use crate::objects::{Claim, Labels};
+use crate::replacement::{Replacement, Source, Target};
+
+/// For each step, a remark for its report, or its failure.
+pub(super) fn bring_back(cluster: Cluster<'_>, steps: &[Step]) -> Vec<Result<String>> {
+    let mut outcomes = BTreeMap::new();
+    for group in replaced_together(steps) {
+        match replace(cluster, steps, &group) {
+            Ok(kept) => outcomes
+                .extend(group.into_iter().zip(kept).map(|(index, id)| (index, Ok(format!(" as {id}"))))),
+            Err(error) => outcomes.extend(group.into_iter().map(|index| (index, Err(anyhow!("{error:#}"))))),
+        }
+    }
+    // A VM starts when it gets the claim that it waits for. By then, all of its others must have their data.
+    for place in [Place::Unfit, Place::Own, Place::Pending] {
+        for (index, step) in steps.iter().enumerate().filter(|(_, step)| step.place == place) {
+            let failed = BTreeSet::from_iter(
+                outcomes.iter().filter(|(_, one)| one.is_err()).map(|(at, _)| group_of(&steps[*at])),
+            );
+            outcomes.insert(
+                index,
+                begin(cluster, step, failed.contains(&group_of(step))).map(|()| String::new()),
+            );
+        }
+    }
+    let until = kubectl::patience();
+    let end = |(step, outcome): (&Step, Result<String>)| {
+        let remark = outcome?;
+        if step.place != Place::Bound {
+            finish(cluster, &step.wanted, until)?;
+        }
+        Ok(remark)
+    };
+    steps.iter().zip(outcomes.into_values()).map(end).collect()
+}
+
+/// The namespace, and the VM or else the claim.
+fn group_of(step: &Step) -> (&str, Result<&str, &str>) {
+    (&step.wanted.namespace, step.wanted.vm().ok_or(&step.wanted.name))
+}
+
+/// The positions of the steps whose volumes get other data, for each VM or single claim.
+pub(super) fn replaced_together(steps: &[Step]) -> Vec<Vec<usize>> {
+    let mut groups = BTreeMap::<_, Vec<usize>>::new();
+    for (index, step) in steps.iter().enumerate().filter(|(_, step)| step.place == Place::Bound) {
+        groups.entry(group_of(step)).or_default().push(index);
+    }
+    groups.into_values().collect()
+}
+
+pub(super) fn replacement<'a>(cluster: Cluster<'a>, steps: &'a [Step], group: &[usize]) -> Replacement<'a> {
+    let target = |Step { wanted, volume, .. }: &Step| Target {
+        claim: wanted.name.clone(),
+        volume: volume.clone(),
+        source: Source::Related(wanted.id().to_owned()),
+    };
+    Replacement {
+        kubectl: cluster.kubectl,
+        controller: cluster.controller,
+        namespace: group.first().map_or("", |index| &steps[*index].wanted.namespace),
+        targets: group.iter().map(|index| target(&steps[*index])).collect(),
+    }
+}
+
+/// Returns the entries with the successors' data.
+fn replace(cluster: Cluster<'_>, steps: &[Step], group: &[usize]) -> Result<Vec<String>> {
+    // First, as the replacement uses the entries up, and nothing is left to repeat.
+    for index in group {
+        annotate(cluster.kubectl, &steps[*index].wanted)?;
+    }
+    Ok(replacement(cluster, steps, group).apply()?.into_iter().map(|done| done.kept_entry_id).collect())
+}
+
+/// The VM may not exist yet.
+fn annotate(kubectl: &Kubectl, wanted: &Wanted) -> Result<()> {
+    let Some(identity) = objects::identity(wanted) else { return Ok(()) };
+    patch(kubectl, wanted, &json!({"metadata": {"annotations": Labels::from([identity])}}))
+}
+
+fn patch(kubectl: &Kubectl, wanted: &Wanted, change: &serde_json::Value) -> Result<()> {
+    kubectl.patch(&[&format!("pvc/{}", wanted.name), &format!("--namespace={}", wanted.namespace)], change)
+}
+
+/// The claim comes first, so that the PersistentVolume can name its UID: no other claim of that name can get the data.
+fn begin(cluster: Cluster<'_>, step: &Step, has_vm_failed: bool) -> Result<()> {
+    let (Cluster { kubectl, controller }, wanted) = (cluster, &step.wanted);
+    let is_awaited = step.place == Place::Pending;
+    ensure!(!(is_awaited && has_vm_failed), "its VM would start without another claim's data");
+    let volume: UndeleteReply =
+        controller.ctl_strictly(&["undelete-volume", wanted.appliance(), wanted.id(), CTL_DEADLINE])?;
+    match (&step.claim, step.place) {
+        (None, _) => {
+            ensure!(places::claim_of(kubectl, wanted)?.is_none(), places::name_is_taken(wanted));
+            kubectl.create(&[objects::claim(wanted, &volume)], &[])?;
+        }
+        (Some(claim), Place::Pending) => reserve(kubectl, wanted, claim)?,
+        (Some(claim), Place::Unfit) => {
+            annotate(kubectl, wanted)?;
+            swap::release(cluster, wanted, claim)?;
+        }
+        (Some(_), Place::Own | Place::Bound) => {}
+    }
+    let claim = places::claim_of(kubectl, wanted)?.context("something has deleted the claim")?;
+    let is_same = step.claim.as_ref().is_some_and(|before| before.metadata.uid == claim.metadata.uid);
+    ensure!(claim.spec.volume_name == wanted.id() || is_same, places::name_is_taken(wanted));
+    match places::volume_of(kubectl, &claim)? {
+        Some(found) => {
+            ensure!(found.spec.csi.volume_handle == wanted.id(), "the claim has got another volume")
+        }
+        None => {
+            let class = cluster.class(&wanted.class)?;
+            kubectl.create(&[objects::persistent_volume(wanted, &volume, &claim, &class)], &[])?;
+        }
+    }
+    Ok(())
+}
+
+/// Kubernetes refuses this if the claim has got a volume meanwhile, or is another one. Afterwards it binds no other volume.
+fn reserve(kubectl: &Kubectl, wanted: &Wanted, claim: &Claim) -> Result<()> {
+    let mut annotations =
+        cdi::marks(claim.name(), &claim.metadata.annotations, claim.spec.data_source_ref.as_ref());
+    annotations.extend(objects::identity(wanted));
+    let metadata = json!({"uid": claim.metadata.uid, "annotations": annotations});
+    patch(kubectl, wanted, &json!({"metadata": metadata, "spec": {"volumeName": wanted.id()}}))
+}
+
+fn finish(cluster: Cluster<'_>, wanted: &Wanted, until: Instant) -> Result<()> {
+    let mut claim = Claim::default();
+    let is_bound = kubectl::wait(until, || {
+        claim = places::claim_of(cluster.kubectl, wanted)?.context("something has deleted the claim")?;
+        Ok(claim.status.phase == "Bound")
+    })?;
+    ensure!(is_bound, "Kubernetes has not bound the claim; `kubectl describe pvc` says why");
+    let volume = places::volume_of(cluster.kubectl, &claim)?.unwrap_or_default();
+    ensure!(volume.spec.csi.volume_handle == wanted.id(), places::name_is_taken(wanted));
+    cdi::remove_second_claim(cluster.kubectl, &claim)?;
+    cluster.finish(&wanted.entry)
+}
