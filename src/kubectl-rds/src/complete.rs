@@ -9,7 +9,7 @@ pub(crate) const PROGRAM: &str = "kubectl_complete-rds";
 const WITH_FILES: &str = ":0\n";
 const WITHOUT_FILES: &str = ":4\n";
 
-/// The commands of `rds-csi ctl`. `tests/plugin.rs` compares them with its help.
+/// The commands of `rds-csi ctl`. `tests/plugin` compares them with its help.
 const CTL: [(&str, &str); 21] = [
     ("status", "Show the replicas and the leader"),
     ("pools", "List the pools"),

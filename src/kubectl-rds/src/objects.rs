@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use types::{DataSource, VM_STATE_LABEL};
+use types::{DataSource, SNAPSHOT_OF_ANNOTATION, VM_STATE_LABEL};
 
 use crate::json::{self, partial};
 use crate::{DRIVER, appliance_or_default};
@@ -14,8 +14,6 @@ pub(crate) const VMS: &str = "virtualmachines.kubevirt.io";
 pub(crate) const VMIS: &str = "virtualmachineinstances.kubevirt.io";
 pub(crate) const VOLUME_SNAPSHOTS: &str = "volumesnapshots.snapshot.storage.k8s.io";
 pub(crate) const SNAPSHOT_CONTENTS: &str = "volumesnapshotcontents.snapshot.storage.k8s.io";
-/// The annotation with the claim of an undeleted VolumeSnapshot, whose source is only a content.
-pub(crate) const SNAPSHOT_OF: &str = "rds.csi.srvlab.io/snapshot-of";
 
 pub(crate) type Labels = BTreeMap<String, String>;
 
@@ -191,6 +189,9 @@ partial! {
     struct AttachmentSource { persistent_volume_name: String }
     struct VolumeAttachmentStatus { attached: bool, attach_error: Report, detach_error: Report }
 
+    struct WebhookConfiguration { webhooks: Vec<Webhook> }
+    struct Webhook { name: String, namespace_selector: NodeSelectorTerm }
+
     struct WorkloadSpec { replicas: u64, template: PodTemplate, volume_claim_templates: Vec<Claim> }
     struct PodTemplate { spec: PodSpec }
     struct WorkloadStatus { desired_number_scheduled: u64 }
@@ -272,7 +273,7 @@ impl VolumeSnapshot {
     /// The name of the claim that it was taken of; empty if that is unknown.
     pub(crate) fn claim(&self) -> &str {
         match self.spec.source.persistent_volume_claim_name.as_str() {
-            "" => self.annotation(SNAPSHOT_OF).unwrap_or_default(),
+            "" => self.annotation(SNAPSHOT_OF_ANNOTATION).unwrap_or_default(),
             name => name,
         }
     }

@@ -85,7 +85,8 @@ pub(super) fn name_is_taken(wanted: &Wanted) -> String {
 
 fn step(cluster: Cluster<'_>, mut wanted: Wanted, options: &Options) -> Result<Step> {
     let found = claim_of(cluster.kubectl, &wanted)?;
-    has_own_volume(cluster.kubectl, &wanted, found.as_ref())?;
+    refuse_other_claim(cluster.kubectl, &wanted, found.as_ref())?;
+    let is_swapping = wanted.entry.left_ms.is_none() && swap::begun(cluster.kubectl, &wanted)?.is_some();
     let Some(claim) = found else {
         return Ok(Step { wanted, place: Place::Own, claim: None, volume: String::new() });
     };
@@ -98,6 +99,8 @@ fn step(cluster: Cluster<'_>, mut wanted: Wanted, options: &Options) -> Result<S
     // Only an earlier run can have given a claim this volume, whose ID no tenant knew before.
     let place = if claim.spec.volume_name == wanted.id() || id == wanted.id() {
         Place::Own
+    } else if is_swapping && !claim.spec.volume_name.is_empty() {
+        Place::Unfit
     } else {
         ensure!(options.replace, name_is_taken(&wanted));
         of_successor(cluster, &wanted, &claim, volume.as_ref())
@@ -131,9 +134,6 @@ fn of_successor(
         );
         return Ok(Place::Pending);
     }
-    if swap::is_begun(cluster.kubectl, wanted)? {
-        return Ok(Place::Unfit);
-    }
     let Some(volume) = volume.filter(|volume| volume.is_of_driver() && volume.is_bound_to(claim)) else {
         bail!("it is not bound to a volume of {DRIVER}; delete it, or add --to-name")
     };
@@ -151,9 +151,9 @@ fn of_successor(
 }
 
 /// Fails if an earlier run has given the volume to another claim.
-pub(super) fn has_own_volume(kubectl: &Kubectl, wanted: &Wanted, claim: Option<&Claim>) -> Result<bool> {
+fn refuse_other_claim(kubectl: &Kubectl, wanted: &Wanted, claim: Option<&Claim>) -> Result<()> {
     let Some(volume) = kubectl.get::<PersistentVolume>(&[&format!("pv/{}", wanted.id())])? else {
-        return Ok(false);
+        return Ok(());
     };
     let (namespace, name) = volume.claim();
     ensure!(
@@ -162,5 +162,5 @@ pub(super) fn has_own_volume(kubectl: &Kubectl, wanted: &Wanted, claim: Option<&
          is gone, delete the PersistentVolume first",
         wanted.id()
     );
-    Ok(true)
+    Ok(())
 }

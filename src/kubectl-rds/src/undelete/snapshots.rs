@@ -6,14 +6,12 @@ use std::fmt;
 use anyhow::{Context, Result, ensure};
 use proto::operator::v1::{TrashEntry, UndeleteSnapshotReply};
 use serde_json::{Value, json};
-use types::{SCHEDULE_LABEL, SnapshotNames, TrashDetails};
+use types::{SNAPSHOT_OF_ANNOTATION, SnapshotNames, TrashDetails};
 
 use super::{Cluster, Options, choice, objects};
 use crate::json::partial;
 use crate::kubectl::{CTL_DEADLINE, Kubectl};
-use crate::objects::{
-    SNAPSHOT_CONTENTS, SNAPSHOT_OF, SnapshotClass, SnapshotContent, VOLUME_SNAPSHOTS, VolumeSnapshot,
-};
+use crate::objects::{SNAPSHOT_CONTENTS, SnapshotClass, SnapshotContent, VOLUME_SNAPSHOTS, VolumeSnapshot};
 use crate::{DRIVER, appliance_or_default, entries, time};
 
 const API: &str = "snapshot.storage.k8s.io/v1";
@@ -157,11 +155,10 @@ impl Wanted {
     }
 
     fn snapshot(&self, class: Option<&SnapshotClass>) -> Value {
-        let (mut labels, mut annotations) = (self.details.labels.clone(), self.details.annotations.clone());
-        // The schedule would delete it again at its next run.
-        labels.remove(SCHEDULE_LABEL);
+        let (labels, mut annotations) = (&self.details.labels, self.details.annotations.clone());
+
         let claim = self.former.claim.as_ref().or(self.entry.names.as_ref().map(|names| &names.claim));
-        annotations.extend(claim.map(|claim| (SNAPSHOT_OF.to_owned(), claim.clone())));
+        annotations.extend(claim.map(|claim| (SNAPSHOT_OF_ANNOTATION.to_owned(), claim.clone())));
         let metadata = json!({"namespace": self.namespace, "name": self.name, "labels": labels, "annotations": annotations});
         let spec = json!({
             "source": {"volumeSnapshotContentName": self.content_name()},

@@ -29,8 +29,17 @@ fn kept_volume(wanted: &Wanted) -> String {
     format!("replaced-by-{}", wanted.id())
 }
 
-pub(super) fn is_begun(kubectl: &Kubectl, wanted: &Wanted) -> Result<bool> {
-    Ok(kubectl.get::<PersistentVolume>(&[&format!("pv/{}", kept_volume(wanted))])?.is_some())
+/// The PersistentVolume of the keeper, if an earlier run has made it. Fails if that run was for another claim.
+pub(super) fn begun(kubectl: &Kubectl, wanted: &Wanted) -> Result<Option<PersistentVolume>> {
+    let found: Option<PersistentVolume> = kubectl.get(&[&format!("pv/{}", kept_volume(wanted))])?;
+    if let Some((namespace, name)) = found.as_ref().map(PersistentVolume::claim) {
+        ensure!(
+            namespace == wanted.namespace && name == keeper(wanted),
+            "an earlier run has begun to give {} to the claim whose data is now {namespace}/{name}; repeat that command",
+            wanted.id()
+        );
+    }
+    Ok(found)
 }
 
 /// Afterwards the claim's PersistentVolume does not exist. At each moment, some PersistentVolume names the successor's volume.
@@ -82,14 +91,18 @@ fn keep(kubectl: &Kubectl, wanted: &Wanted, claim: &Claim, spec: &Value) -> Resu
     }
     let keeper = find()?.with_context(|| format!("something has deleted the claim {name}"))?;
     ensure!(keeper.spec.volume_name == volume_name, "another claim has the name {name}");
-    if !is_begun(kubectl, wanted)? {
-        let mut spec = spec.clone();
-        spec["claimRef"] = objects::reference_to(&keeper);
-        // While two PersistentVolumes name the volume, neither may delete it.
-        spec["persistentVolumeReclaimPolicy"] = json!("Retain");
-        kubectl.create(&[objects::named_volume(&volume_name, spec)], &[])?;
+    if let Some(kept) = begun(kubectl, wanted)? {
+        ensure!(
+            spec["csi"]["volumeHandle"] == kept.spec.csi.volume_handle,
+            "the claim has got another volume since an earlier run; delete the claim {name} and its PersistentVolume first"
+        );
+        return Ok(());
     }
-    Ok(())
+    let mut spec = spec.clone();
+    spec["claimRef"] = objects::reference_to(&keeper);
+    // While two PersistentVolumes name the volume, neither may delete it.
+    spec["persistentVolumeReclaimPolicy"] = json!("Retain");
+    kubectl.create(&[objects::named_volume(&volume_name, spec)], &[])
 }
 
 /// The attacher refuses a PersistentVolume that is being deleted. The version ensures that none has begun unnoticed.

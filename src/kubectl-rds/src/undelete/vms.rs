@@ -11,19 +11,21 @@ use types::VmIdentity;
 use super::choice::Wanted;
 use super::places::{self, Step};
 use super::{Options, objects};
-use crate::kubectl::Kubectl;
-use crate::objects::{Claim, VMIS, VMS, Vm, Vmi};
+use crate::kubectl::{Kubectl, OF_DRIVER};
+use crate::objects::{Claim, VMIS, VMS, Vm, Vmi, WebhookConfiguration};
 use crate::time;
 
 /// A GitOps tool may create a VM again before the volumes of the deleted one have reached the trash.
 const DELETION_LAG: SignedDuration = SignedDuration::from_mins(5);
+const WEBHOOK: &str = "identity.vm.rds.csi.srvlab.io";
 
-#[derive(Debug, PartialEq, Eq)]
 pub(super) struct Identity {
     namespace: String,
     former: VmIdentity,
     /// The UUID of the VM that has the name now.
     present_uuid: Option<String>,
+    /// Whether the controllers' webhook would give the firmware to a new VM.
+    has_webhook: bool,
 }
 
 fn vm_named(kubectl: &Kubectl, namespace: &str, name: &str) -> Result<Option<Vm>> {
@@ -47,7 +49,7 @@ pub(super) fn without_second_states(
         let wanted = &all[index];
         let Some(vm) = wanted.state_of() else { continue };
         let Some(present) = present_state(kubectl, &wanted.namespace, vm)? else { continue };
-        let is_begun = wanted.entry.left_ms.is_none() && present.name() == wanted.name;
+        let is_begun = wanted.entry.left_ms.is_none();
         if is_begun || wanted.is_chosen_by_id || was_created_again(kubectl, wanted, vm, &all)? {
             all[index].name = present.metadata.name;
             continue;
@@ -95,25 +97,45 @@ pub(super) fn identities(kubectl: &Kubectl, steps: &[Step], options: &Options) -
         }
         let vm = vm_named(kubectl, namespace, name)?;
         if let Some(vm) = &vm
-            && wanted.state_of().is_none()
+            && !may_get_identity(kubectl, vm, wanted)?
         {
-            // The VM is another one of that name, or its present TPM depends on its present UUID.
-            let has_disk = vm.volumes().iter().any(|volume| volume.claim() == Some(&wanted.name));
-            if !has_disk || present_state(kubectl, namespace, name)?.is_some() {
-                continue;
-            }
+            continue;
         }
-        let present_uuid = vm.map(|vm| vm.firmware().uuid.clone());
-        let identity = Identity { namespace: namespace.clone(), former: former.clone(), present_uuid };
+        let identity = Identity {
+            namespace: namespace.clone(),
+            former: former.clone(),
+            has_webhook: vm.is_none() && has_webhook(kubectl, namespace),
+            present_uuid: vm.map(|vm| vm.firmware().uuid.clone()),
+        };
         ensure!(
             options.replace || !identity.needs_change(),
             "the VM {namespace}/{name} was created again, with another firmware UUID; add --replace to give it the old one, \
              or add --to-name or --to-namespace"
         );
-        identity.refuse_other_instance(kubectl)?;
+        if identity.present_uuid.is_some() {
+            identity.refuse_other_instance(kubectl)?;
+        }
         found.push(identity);
     }
     Ok(found)
+}
+
+/// Not if it is another VM of that name, or keeps a TPM that depends on its present UUID.
+fn may_get_identity(kubectl: &Kubectl, vm: &Vm, wanted: &Wanted) -> Result<bool> {
+    if wanted.state_of().is_some() {
+        return Ok(true);
+    }
+    let has_disk = vm.volumes().iter().any(|volume| volume.claim() == Some(&wanted.name));
+    Ok(has_disk && present_state(kubectl, &wanted.namespace, vm.name())?.is_none())
+}
+
+/// It only decides a remark, so a user who may not list webhooks gets the careful one.
+fn has_webhook(kubectl: &Kubectl, namespace: &str) -> bool {
+    let found = kubectl.list::<WebhookConfiguration>(&["mutatingwebhookconfigurations", OF_DRIVER], |_| true);
+    found.unwrap_or_default().iter().flat_map(|one| &one.webhooks).any(|webhook| {
+        let mut excluded = webhook.namespace_selector.match_expressions.iter().flat_map(|term| &term.values);
+        webhook.name == WEBHOOK && !excluded.any(|name| name == namespace)
+    })
 }
 
 impl Identity {
@@ -153,7 +175,12 @@ impl Identity {
             firmware += &format!(" and serial {serial}");
         }
         match &self.present_uuid {
-            None => format!("{vm} had {firmware}; see docs/trash.md#vms before you create it again"),
+            None if self.has_webhook => {
+                format!("{vm} had {firmware}, and gets that when it is created again")
+            }
+            None => format!(
+                "{vm} had {firmware}; set that in its manifest, as no webhook does: docs/trash.md#vms"
+            ),
             Some(present) if self.needs_change() => format!("{vm} {gets} {firmware}, in place of {present}"),
             Some(_) => format!("{vm} still has {firmware}"),
         }

@@ -1,5 +1,8 @@
-//! The program against a scripted kubectl, the file `kubectl` here. `tests/kubernetes/operation/check.rs` has a real cluster.
+//! The program against a scripted kubectl, the file `../kubectl`. `tests/kubernetes/operation/check.rs` has a real cluster.
 #![cfg(test)]
+
+mod rollback;
+mod undelete;
 
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::process::CommandExt;
@@ -41,6 +44,27 @@ impl Cluster {
 
     fn list(&self, kind: &str, items: Value) {
         self.write(&format!("{kind}.json"), &json!({"items": items}).to_string());
+    }
+
+    /// What `kubectl get KIND/NAME` prints.
+    fn put(&self, object: &str, content: Value) {
+        self.write(&format!("{}.json", object.replace('/', "_")), &content.to_string());
+    }
+
+    fn created(&self) -> Vec<Value> {
+        let created = self.read("created");
+        let lists = serde_json::Deserializer::from_str(&created).into_iter::<Value>();
+        lists.map(|list| list.unwrap()["items"][0].take()).collect()
+    }
+
+    /// The calls that change an object or a volume.
+    fn changes(&self) -> Vec<String> {
+        let changes = |call: &&str| {
+            ["create ", "patch ", "delete "].iter().any(|verb| call.starts_with(verb))
+                || call.contains(" undelete-")
+                || call.contains(" rollback ") && !call.contains("--dry-run")
+        };
+        self.read("calls").lines().filter(changes).map(str::to_owned).collect()
     }
 
     fn probes<const N: usize>(&self, states: [Value; N]) {
@@ -372,6 +396,9 @@ fn commands_flags_and_values_are_completed() {
         ("re", "rebuild recover replicas restore :4"),
         ("--context check ch", "check :4"),
         ("explain v", "vm volume :4"),
+        ("ro", "rollback :4"),
+        ("rollback ", "help pvc vm :4"),
+        ("rollback vm web --e", "--except :4"),
         ("explain pvc data --n", "--namespace :4"),
         ("check --v", "--values :4"),
         ("check --values ", ":0"),
@@ -436,108 +463,4 @@ fn a_failed_benchmark_names_the_cause_and_removes_its_namespace() {
         assert!(status == 1 && printed.contains(cause), "{printed}");
         assert!(cluster.read("calls").contains("delete namespaces"));
     }
-}
-
-const OWN_CLAIM: &str =
-    r#"{"metadata": {"uid": "u"}, "spec": {"volumeName": "pvc-1"}, "status": {"phase": "Bound"}}"#;
-
-/// The claim shop/root is in the trash.
-fn with_trash() -> Cluster {
-    let cluster = Cluster::new();
-    let entry =
-        json!({"id": "pvc-1", "names": {"namespace": "shop", "claim": "root"}, "storage_class": "vm"});
-    cluster.write("trash", &json!({"entries": [entry]}).to_string());
-    cluster.write("undelete-volume", r#"{"size_bytes": 1048576, "topology": {"zone": "a"}}"#);
-    cluster.set_ctl("cat $3");
-    cluster.write("namespace_shop.json", "{}");
-    cluster
-        .write("storageclass_vm.json", r#"{"provisioner": "rds.csi.srvlab.io", "reclaimPolicy": "Delete"}"#);
-    cluster
-}
-
-#[test]
-fn an_undeletion_changes_nothing_while_something_is_in_its_way() {
-    for (file, content, flag, code, expected) in [
-        ("other", "", " --dry-run", 0, "shop/root would come back"),
-        ("namespace_shop", "", "", 1, "add --create-namespace"),
-        ("namespace_shop", r#"{"metadata": {"deletionTimestamp": "t"}}"#, "", 1, "is still being deleted"),
-        ("storageclass_vm", "", "", 1, "another one with --class"),
-        ("pvc_root", "{}", "", 1, "is never replaced"),
-        ("pv_pvc-1", r#"{"spec": {"claimRef": {"namespace": "a", "name": "b"}}}"#, "", 1, "to the claim a/b"),
-    ] {
-        let cluster = with_trash();
-        cluster.write(&format!("{file}.json"), content);
-        let (status, output) = cluster.run(&format!("undelete shop/root{flag}"));
-        assert!(status == code && output.contains(expected), "{output}");
-        assert!(cluster.read("created").is_empty() && !cluster.read("calls").contains("undelete-volume"));
-    }
-}
-
-#[test]
-fn an_entry_with_a_field_of_the_wrong_type_is_not_undeleted() {
-    let cluster = with_trash();
-    cluster.write("trash", &json!({"entries": [{"id": "pvc-1", "mount_options": "noatime"}]}).to_string());
-    let (status, output) = cluster.run("undelete pvc-1");
-    assert!(
-        status == 1 && output.contains("`ctl trash`: .entries[0].mount_options: invalid type"),
-        "{output}"
-    );
-    assert!(!cluster.read("calls").contains("undelete-volume"));
-}
-
-#[test]
-fn an_interrupted_undeletion_goes_on_and_binds_the_volume_to_the_uid_of_its_claim() {
-    let cluster = with_trash();
-    cluster.write("after-create", &format!("echo '{OWN_CLAIM}' >pvc_root.json; rm after-create; exit 1"));
-    assert_eq!(cluster.run("undelete shop/root").0, 1);
-    assert!(
-        cluster.read("created").contains(r#""volumeName":"pvc-1""#)
-            && !cluster.read("calls").contains("--finish")
-    );
-    cluster.write("created", "");
-    assert_eq!(cluster.run("undelete shop/root").0, 0);
-    let created: Value = serde_json::from_str(&cluster.read("created")).unwrap();
-    let spec = &created["items"][0]["spec"];
-    assert!(spec["claimRef"]["uid"] == "u" && spec["nodeAffinity"].to_string().contains("zone"), "{spec}");
-    assert!(cluster.read("calls").contains("--finish"));
-}
-
-#[test]
-fn the_undeletion_of_a_namespace_waits_for_a_volume_that_is_not_yet_in_the_trash() {
-    let cluster = with_trash();
-    let volume = |namespace: &str, name: &str, policy: &str| {
-        json!({"spec": {"csi": {"driver": "rds.csi.srvlab.io"}, "persistentVolumeReclaimPolicy": policy,
-                        "claimRef": {"namespace": namespace, "name": name, "uid": name}}})
-    };
-    let mut volumes = vec![
-        volume("shop", "used", "Delete"),
-        volume("shop", "kept", "Retain"),
-        volume("other", "gone", "Delete"),
-    ];
-    cluster.list("later", json!(volumes));
-    volumes.push(volume("shop", "root", "Delete"));
-    cluster.list("pv", json!(volumes));
-    cluster.list("pvc", json!([{"metadata": {"uid": "used"}}]));
-    cluster.write("after-create", &format!("echo '{OWN_CLAIM}' >pvc_root.json"));
-    cluster.set_ctl("[ -e later.json ] && echo {} || cat $3");
-    let (status, output) = thread::scope(|scope| {
-        let command = scope.spawn(|| cluster.run("undelete --all -n shop"));
-        while cluster.read("calls").matches(" pvc --namespace=shop").count() < 2 && !command.is_finished() {
-            thread::sleep(Duration::from_millis(10));
-        }
-        fs::rename(cluster.0.path().join("later.json"), cluster.0.path().join("pv.json")).unwrap();
-        command.join().unwrap()
-    });
-    assert!(status == 0 && output.contains("not yet in the trash: shop/root\n"), "{output}");
-}
-
-#[test]
-fn a_claim_that_appears_during_an_undeletion_does_not_get_the_volume() {
-    let cluster = with_trash();
-    cluster.set_ctl("cat $3; [ $3 = trash ] || echo {} >pvc_root.json");
-    let (status, output) = cluster.run("undelete shop/root");
-    assert!(
-        status == 1 && output.contains("is never replaced") && cluster.read("created").is_empty(),
-        "{output}"
-    );
 }
