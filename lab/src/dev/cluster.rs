@@ -174,7 +174,7 @@ impl ClusterBuilder {
         self
     }
 
-    pub(super) fn pool_bytes(mut self, bytes: u64) -> Self {
+    pub fn pool_bytes(mut self, bytes: u64) -> Self {
         self.settings.pool_bytes = bytes;
         self
     }

@@ -6,25 +6,31 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use csi_client::create;
+use lab::dev::ClusterBuilder;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use serde_json::{Value, json};
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
 use tests::kubernetes::{SimulatedApiServer, objects, watch_simulated};
-use tests::requests::{MIB, eventually, retry};
+use tests::requests::{MIB, eventually, expect_refused, retry};
 use tests::{Lab, lose_everything};
+use tonic::Code;
 
+use super::rollback::write;
 use crate::nodes::sessions::wait_for_metric;
 use crate::pools::linux::cluster;
 
 const VOLUME: &str = "pvc-00000000-0000-4000-8000-000000000001";
 
 /// A nearly full file system has no trash, so the pool is not on this machine's disk.
-async fn run_with_room(test: impl AsyncFnOnce(&mut Lab) -> Result<()>) -> Result<()> {
+pub(super) async fn run_with_room(
+    builder: ClusterBuilder,
+    test: impl AsyncFnOnce(&mut Lab) -> Result<()>,
+) -> Result<()> {
     let directory = tempfile::tempdir()?;
     mount("tmpfs", directory.path(), "tmpfs", MountFlags::empty(), c"size=1g")
         .context("this test needs root")?;
-    let result = Lab::run_on(cluster().directory(directory.path()), test).await;
+    let result = Lab::run_on(builder.directory(directory.path()), test).await;
     unmount(directory.path(), UnmountFlags::DETACH)?;
     result
 }
@@ -47,7 +53,7 @@ async fn use_and_delete(lab: &Lab, seconds: &str) -> Result<()> {
     Ok(())
 }
 
-async fn entries(lab: &Lab) -> Result<Vec<Value>> {
+pub(super) async fn entries(lab: &Lab) -> Result<Vec<Value>> {
     eventually("the server lists its trash", async || {
         let reply: Value = serde_json::from_str(&ctl_ok(lab, &["trash", "-o", "json"]).await?)?;
         ensure!(reply["problems"] == json!({}), "{reply}");
@@ -56,7 +62,7 @@ async fn entries(lab: &Lab) -> Result<Vec<Value>> {
     .await
 }
 
-async fn expect_refusal(lab: &Lab, words: &[&str], part: &str) -> Result<()> {
+pub(super) async fn expect_refusal(lab: &Lab, words: &[&str], part: &str) -> Result<()> {
     let output = ctl(lab, words).await?;
     ensure!(!output.success && output.stderr.contains(part), "{words:?}: {output:?}");
     Ok(())
@@ -72,7 +78,7 @@ async fn a_deleted_disk_comes_back_with_its_names_after_the_loss_of_the_ledger()
         &["root"],
     )))
     .await?;
-    run_with_room(async |lab| {
+    run_with_room(cluster(), async |lab| {
         watch_simulated(lab, &server, "").await?;
         use_and_delete(lab, "7200").await?;
         wait_for_metric(lab, &lab.leader_name().await?, "rds_csi_trash_volumes 1").await?;
@@ -117,7 +123,7 @@ async fn a_deleted_disk_comes_back_with_its_names_after_the_loss_of_the_ledger()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_entry_expires_or_is_purged_by_its_whole_id() -> Result<()> {
-    run_with_room(async |lab| {
+    run_with_room(cluster(), async |lab| {
         for seconds in ["7200", "1", "0"] {
             use_and_delete(lab, seconds).await?;
         }
@@ -136,12 +142,51 @@ async fn an_entry_expires_or_is_purged_by_its_whole_id() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_young_entry_gives_way_only_to_a_vms_state_and_then_stays_listed() -> Result<()> {
+    run_with_room(cluster().pool_bytes(16 * MIB as u64), async |lab| {
+        let csi = lab.csi(&lab.follower_name().await?)?;
+        let claim = |name: &str| {
+            let mut request = create(name, 10 * MIB);
+            request.parameters.insert("csi.storage.k8s.io/pvc/name".into(), name.into());
+            request
+        };
+        let volume = retry("create", || csi.create(claim("database"))).await?.volume_id;
+        write(lab, &csi, &volume, &vec![1; 10 * MIB as usize]).await?;
+        retry("delete", || csi.delete(&volume)).await?;
+        let entry = entries(lab).await?.pop().context("the trash is empty")?;
+        let id = entry["id"].as_str().context("no ID")?;
+        ensure!(entry["held_ms"].as_u64() > Some(0), "{entry}");
+        eventually("the refusal names the way out", async || {
+            expect_refused(csi.create(claim("successor")).await, Code::ResourceExhausted, &[id, "purge"])
+        })
+        .await?;
+        ensure!(entries(lab).await?[0]["early_removal"].is_null());
+
+        retry("create", || csi.create(claim("persistent-state-for-web-a"))).await?;
+        ensure!(entries(lab).await?[0]["early_removal"]["reason"].is_string());
+        expect_refusal(lab, &["undelete-volume", "default", id], "removed").await?;
+        eventually("the removal is a problem", async || {
+            let status = ctl(lab, &["status", "-o", "json"]).await?.stdout;
+            ensure!(status.contains("trash_removed_early") && status.contains(id), "{status}");
+            Ok(())
+        })
+        .await?;
+        ctl_ok(lab, &["purge", id, "--yes"]).await?;
+        ensure!(entries(lab).await?.is_empty());
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn routeros_says_that_it_has_no_trash() -> Result<()> {
     Lab::run(async |lab| {
         let refusal = format!("{:#}", use_and_delete(lab, "60").await.err().context("it was created")?);
         ensure!(refusal.contains("parameters[trashSeconds]"), "{refusal}");
         ensure!(ctl_ok(lab, &["trash"]).await?.contains("has no trash"));
-        Ok(())
+        let csi = lab.csi("controller-1")?;
+        let volume = retry("create", || csi.create(create("a", MIB))).await?.volume_id;
+        expect_refusal(lab, &["rollback", &format!("{volume}={VOLUME}")], "RouterOS").await
     })
     .await
 }

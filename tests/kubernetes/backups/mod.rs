@@ -113,7 +113,7 @@ async fn one_vm(cluster: &Cluster, saved: &Contents) -> Result<()> {
     let mut expected = workload::change(cluster)?;
     expected.insert(workload::VM, saved[workload::VM].clone());
     workload::stop(cluster).await?;
-    disaster(cluster, "One VM has to go back to yesterday")?.run_rest()?;
+    disaster(cluster, "One VM has to go back to a backup")?.run_rest()?;
     velero::expect_restored(cluster, workload::COUNT).await?;
     workload::start_and_expect(cluster, &expected)
 }

@@ -16,8 +16,10 @@ mod leader;
 mod left_behind;
 mod migration;
 mod outages;
+mod rollback;
 mod site;
 mod snapshot;
+mod tpm;
 mod validation;
 pub(crate) mod vm;
 
@@ -33,6 +35,7 @@ pub(crate) use site::Site;
 pub(crate) enum Scenario {
     /// First, as the trash would return the claims of earlier scenarios too.
     DeletedNamespace,
+    Tpm,
     Migrations,
     HotplugBlock,
     HotplugFiles,
@@ -40,6 +43,8 @@ pub(crate) enum Scenario {
     Drain,
     ServerReboot,
     Snapshot,
+    /// Changes the chart's values for a while.
+    Rollback,
     DeadNode,
     /// Changes the chart's values.
     Recovery,
@@ -53,12 +58,16 @@ pub(crate) enum Scenario {
 impl Scenario {
     /// Whether it is a stage in the life of [one VM](vm::Vm::writing). The others begin and end with an empty namespace.
     fn shares_vm(self) -> bool {
-        !matches!(self, Self::DeletedNamespace | Self::DataVolumes | Self::LeftBehind | Self::Validation)
+        !matches!(
+            self,
+            Self::DeletedNamespace | Self::Tpm | Self::DataVolumes | Self::LeftBehind | Self::Validation
+        )
     }
 
     async fn run(self, cluster: &Cluster, site: &mut Site) -> Result<()> {
         match self {
             Self::DeletedNamespace => deleted_namespace::run(cluster).await,
+            Self::Tpm => tpm::run(cluster).await,
             Self::Migrations => migration::run(cluster).await,
             Self::HotplugBlock => hotplug::block(cluster).await,
             Self::HotplugFiles => hotplug::files(cluster).await,
@@ -66,6 +75,7 @@ impl Scenario {
             Self::Drain => outages::drain(cluster).await,
             Self::ServerReboot => outages::server_reboot(cluster, site).await,
             Self::Snapshot => snapshot::run(cluster).await,
+            Self::Rollback => rollback::run(cluster).await,
             Self::DeadNode => outages::dead_node(cluster, site, outages::Remedy::Taint).await,
             Self::Recovery => outages::dead_node(cluster, site, outages::Remedy::Automatic).await,
             Self::Checks => checks::run(cluster, site).await,

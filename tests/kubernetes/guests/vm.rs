@@ -33,6 +33,8 @@ pub(crate) struct Changes<'a> {
     pub(crate) size: Option<&'a str>,
     pub(crate) class: Option<&'a str>,
     pub(crate) node: Option<&'a str>,
+    /// A persistent one.
+    pub(crate) has_tpm: bool,
 }
 
 pub(crate) struct Vm<'a> {
@@ -62,6 +64,9 @@ impl<'a> Vm<'a> {
         let spec = &mut object["spec"]["template"]["spec"];
         if let Some(node) = changes.node {
             spec["nodeSelector"] = json!({"kubernetes.io/hostname": node});
+        }
+        if changes.has_tpm {
+            spec["domain"]["devices"]["tpm"] = json!({"persistent": true});
         }
         spec["domain"]["memory"]["guest"] = json!(MEMORY);
         // The guest does not react to its power button.

@@ -13,7 +13,7 @@ use crate::driver::{CONTROLLERS, RELEASE};
 const CTL: &str = "kubectl rds ";
 /// Commands that change something, need input or a pair, or do not end, and the plugin's own, which have
 /// their own tests.
-const NOT_RUN: [&str; 15] = [
+const NOT_RUN: [&str; 16] = [
     "adopt",
     "detach",
     "recover",
@@ -23,6 +23,7 @@ const NOT_RUN: [&str; 15] = [
     "rebuild",
     "replicas ",
     "restore",
+    "rollback",
     "--watch",
     "bench",
     "bundle",
