@@ -15,8 +15,8 @@ const OF_VM: &str = "rollback vm web -n shop --to monday";
 
 /// Answers with a row for each target. The file `row` has its fields, and `refusal` an error.
 const CTL: &str = r#"[ $3 = rollback ] || exec cat $3
-case $* in *--dry-run*) row=$(cat row) ;; *) row='{"state": "done", "kept_entry_id": "pvc-kept"}'; cat failure 2>/dev/null >&2 && exit 1 ;; esac
-cat refusal 2>/dev/null >&2 && exit 1
+case $* in *--dry-run*) row=$(cat row) ;; *) row='{"state": "done", "kept_entry_id": "pvc-kept"}'; cat failure >&2 2>/dev/null && exit 1 ;; esac
+cat refusal >&2 2>/dev/null && exit 1
 for word; do case $word in pvc-*=*) rows="$rows${rows:+,}$row" ;; esac; done
 echo "{\"volumes\": [$rows]}""#;
 
@@ -217,7 +217,7 @@ fn with_replaced_data() -> Cluster {
                "deleted_unix_ms": ms, "names": {"namespace": "shop", "claim": claim}})
     };
     let entries =
-        [("pvc-1", "data", "first", 1), ("pvc-2", "root", "last", 2), ("pvc-3", OLD_STATE, "last", 2)];
+        [("pvc-1", "data", "first", 1), ("pvc-2", "root", "last", 3), ("pvc-3", OLD_STATE, "last", 2)];
     cluster.put("trash", json!({"entries": entries.map(entry)}));
     cluster.write("on-call", "cp trash.json trash");
     cluster
