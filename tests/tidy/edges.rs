@@ -46,7 +46,7 @@ const TABLE: &[Row] = &[
     row("tasks", &[]),
     row("backoff", &["tasks"]),
     // It runs on operators' machines, against any version of the driver.
-    row("kubectl-rds", &["proto", "text"]),
+    row("kubectl-rds", &["proto", "text", "types"]),
     row("bounded-http", &[]),
     row("replica", &["backoff", "state-machine", "storage", "proto", "tasks", "text", "tls"]),
     row("appliance", &["types", "text", "proto"]),
@@ -89,6 +89,8 @@ const TABLE: &[Row] = &[
     ),
     // It stores Secrets through `observer`.
     row("certificates", &["commands", "observer", "proto"]),
+    // It knows neither the ledger nor a pool.
+    row("schedules", &["commands", "observer", "types"]),
     // A client of the controllers. Of the ledger, it needs only the cluster version.
     row_with_tests(
         "ctl",
@@ -100,7 +102,17 @@ const TABLE: &[Row] = &[
     // Only the feature `development` needs `lab`. The tests write the reference of the settings.
     row_with_tests(
         "rds-csi",
-        &["certificates", "commands", "controller", "ctl", "lab", "node", "proto", "server-admin"],
+        &[
+            "certificates",
+            "commands",
+            "controller",
+            "ctl",
+            "lab",
+            "node",
+            "proto",
+            "schedules",
+            "server-admin",
+        ],
         &["storage-server"],
     ),
     Row { package: "lab", dependencies: None, dev_dependencies: &[] },

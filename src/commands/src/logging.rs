@@ -15,7 +15,7 @@ use repeated::Repeated;
 
 const LEVELS: &str = "error, warn, info, debug, trace and off";
 /// The modules that a filter may name without a level: the program's own, and libraries with useful logs.
-const MODULES: [&str; 39] = [
+const MODULES: [&str; 40] = [
     "appliance",
     "axum",
     "backend",
@@ -44,6 +44,7 @@ const MODULES: [&str; 39] = [
     "routeros_simulator",
     "russh",
     "rustls",
+    "schedules",
     "server_admin",
     "sled",
     "state_machine",

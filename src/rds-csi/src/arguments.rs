@@ -6,6 +6,7 @@ use commands::logging::LoggingArguments;
 use controller::command::{ControllerArguments, ReplicaArguments};
 use ctl::CtlArguments;
 use node::command::NodeArguments;
+use schedules::command::ScheduleArguments;
 use server_admin::ServerArguments;
 
 use crate::validate::ValidateArguments;
@@ -113,6 +114,11 @@ pub enum Program {
     /// time. Controllers and nodes load new certificates without a restart. A renewed authority keeps its
     /// key, so the certificates that it signed stay valid.
     Certificates(CertificatesArguments),
+    /// Take the snapshots of a schedule that are due, and delete its expired ones
+    ///
+    /// A CronJob of the chart runs it. It makes VolumeSnapshots of the selected claims and VirtualMachineSnapshots of the
+    /// selected VMs, one in each period. It deletes only what it has made, and never the last good snapshot.
+    Schedule(ScheduleArguments),
     /// Check a settings file, and start nothing
     ///
     /// It names all mistakes at once. Certificates and keys that the file refers to have to exist.

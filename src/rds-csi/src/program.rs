@@ -30,6 +30,7 @@ impl Arguments {
             | Program::HandOver(_)
             | Program::StorageServer(_)
             | Program::Certificates(_)
+            | Program::Schedule(_)
             | Program::Validate(_)
             | Program::Completions { .. }
             | Program::Man => true,
@@ -64,6 +65,7 @@ impl Arguments {
             Program::Ctl(ctl) => ctl::run(ctl).await,
             Program::HandOver(replica) => controller::command::hand_over(&replica).await,
             Program::Certificates(arguments) => certificates::command::run(&arguments).await,
+            Program::Schedule(arguments) => schedules::command::run(&arguments).await,
             Program::Validate(arguments) => validate::run(&arguments),
             Program::Completions { shell } => Ok(print(&manual::completions(shell))?),
             Program::Man => Ok(print(&manual::man_page().map_err(anyhow::Error::new)?)?),

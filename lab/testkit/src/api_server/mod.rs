@@ -1,5 +1,5 @@
 //! A simulated Kubernetes API server: paged lists, watches with bookmarks and expired versions, events, annotations,
-//! Secrets, token reviews, and failures on demand.
+//! Secrets, snapshots, token reviews, and failures on demand.
 //!
 //! It runs until the test's runtime ends, and keeps its objects in memory.
 

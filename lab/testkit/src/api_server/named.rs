@@ -44,6 +44,13 @@ impl Scene {
             Method::GET => return reply(200, &present),
             Method::PUT if version(&sent) == version(&present) => sent,
             Method::PUT => return refusal(409, "Conflict"),
+            Method::PATCH if sent["metadata"]["annotations"].is_object() => {
+                let uid = &sent["metadata"]["uid"];
+                if !uid.is_null() && *uid != present["metadata"]["uid"] {
+                    return refusal(409, "Conflict");
+                }
+                annotated(present, &sent)
+            }
             Method::PATCH if present["kind"] != "Node" => merged(present, &sent),
             Method::PATCH if version(&sent) == version(&present) => with_fields(present, &sent),
             Method::DELETE if sent["preconditions"]["uid"] == present["metadata"]["uid"] => {
@@ -69,6 +76,15 @@ impl Scene {
         self.put(sent, "ADDED");
         reply(201, &self.objects[&place])
     }
+}
+
+/// A merge patch of annotations.
+pub(super) fn annotated(mut present: Value, sent: &Value) -> Value {
+    let mut annotations = present["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
+    annotations.extend(sent["metadata"]["annotations"].as_object().cloned().unwrap_or_default());
+    annotations.retain(|_, value| !value.is_null());
+    present["metadata"]["annotations"] = Value::Object(annotations);
+    present
 }
 
 /// A strategic merge patch, limited to the `clientConfig` of webhooks, which are matched by name.

@@ -23,8 +23,7 @@ pub(super) async fn answer(
     uri: Uri,
     body: Bytes,
 ) -> Response<Body> {
-    // The only collection that the driver reads in a single namespace.
-    let path = uri.path().replace("/namespaces/kube-node-lease/", "/");
+    let (path, namespace) = without_namespace(&method, uri.path());
     let query: BTreeMap<_, _> =
         uri.query().unwrap_or_default().split('&').filter_map(|pair| pair.split_once('=')).collect();
     let is_watch = query.get("watch") == Some(&"true");
@@ -58,16 +57,35 @@ pub(super) async fn answer(
         }
         Method::GET => {
             let number = |key: &str| query.get(key).and_then(|text| text.parse::<usize>().ok());
-            list(&shared, &path, number("continue").unwrap_or(0), number("limit").unwrap_or(usize::MAX)).await
+            let (from, limit) = (number("continue").unwrap_or(0), number("limit").unwrap_or(usize::MAX));
+            list(&shared, &path, namespace, from, limit).await
         }
         _ => refusal(405, "MethodNotAllowed"),
     }
 }
 
-async fn list(shared: &Shared, path: &str, from: usize, limit: usize) -> Response<Body> {
+/// Takes the namespace out of the path of a list or a watch. A watch shows all namespaces.
+fn without_namespace<'a>(method: &Method, path: &'a str) -> (String, Option<&'a str>) {
+    let parts = path.split_once("/namespaces/").and_then(|(root, rest)| Some((root, rest.split_once('/')?)));
+    match parts {
+        Some((root, (namespace, plural))) if method == Method::GET && !plural.contains('/') => {
+            (format!("{root}/{plural}"), Some(namespace))
+        }
+        _ => (path.to_owned(), None),
+    }
+}
+
+async fn list(
+    shared: &Shared,
+    path: &str,
+    namespace: Option<&str>,
+    from: usize,
+    limit: usize,
+) -> Response<Body> {
     shared.until(|scene| from == 0 || !scene.holds_pages).await;
     let scene = shared.lock();
-    let all = scene.of_path(path);
+    let mut all = scene.of_path(path);
+    all.retain(|object| namespace.is_none_or(|namespace| object["metadata"]["namespace"] == namespace));
     let mut metadata = json!({"resourceVersion": scene.version.to_string()});
     let next = from.saturating_add(limit);
     if next < all.len() {
@@ -84,7 +102,7 @@ async fn list(shared: &Shared, path: &str, from: usize, limit: usize) -> Respons
     Response::new(Body::from_stream(futures::stream::iter(pieces)))
 }
 
-/// Reviews a token, or creates an event.
+/// Reviews a token, or creates a snapshot or an event.
 async fn create(shared: &Shared, path: &str, body: &[u8]) -> Response<Body> {
     let Ok(mut object) = serde_json::from_slice::<Value>(body) else { return refusal(400, "BadRequest") };
     let token = text(&object["spec"]["token"]);
@@ -100,6 +118,14 @@ async fn create(shared: &Shared, path: &str, body: &[u8]) -> Response<Body> {
             scene.reviewed.push(object.clone());
             let invalid = || json!({"authenticated": false, "error": "token has expired, simulated"});
             object["status"] = scene.reviews.get(&token).cloned().unwrap_or_else(invalid);
+            return reply(201, &object);
+        }
+        if path.ends_with("snapshots") {
+            if scene.objects.contains_key(&place(&object)) {
+                return refusal(409, "AlreadyExists");
+            }
+            object["metadata"]["uid"] = json!(format!("uid-{}", scene.version));
+            scene.put(object.clone(), "ADDED");
             return reply(201, &object);
         }
         if !path.ends_with("/events") {
@@ -119,7 +145,8 @@ async fn create(shared: &Shared, path: &str, body: &[u8]) -> Response<Body> {
     })
 }
 
-/// Merges annotations into an object through its status subresource: the driver is permitted no other change.
+/// Merges annotations into an object through its status subresource: the driver is permitted no other change. A pod
+/// has to be named with its UID and version.
 fn annotate(shared: &Shared, path: &str, body: &[u8]) -> Response<Body> {
     let Ok(patch) = serde_json::from_slice::<Value>(body) else { return refusal(400, "BadRequest") };
     shared.change(|scene| {
@@ -131,16 +158,14 @@ fn annotate(shared: &Shared, path: &str, body: &[u8]) -> Response<Body> {
             let (root, plural) = collection.rsplit_once('/').unwrap_or_default();
             path == format!("{root}/namespaces/{namespace}/{plural}/{name}/status")
         });
-        let Some(mut object) = found.map(|(_, object)| object.clone()) else {
+        let Some(object) = found.map(|(_, object)| object.clone()) else {
             return refusal(404, "NotFound");
         };
         let is_other = |field: &&str| object["metadata"][field] != patch["metadata"][field];
-        if ["uid", "resourceVersion"].iter().any(is_other) {
+        if object["kind"] == "Pod" && ["uid", "resourceVersion"].iter().any(is_other) {
             return refusal(409, "Conflict");
         }
-        for (key, value) in patch["metadata"]["annotations"].as_object().into_iter().flatten() {
-            object["metadata"]["annotations"][key] = value.clone();
-        }
+        let object = named::annotated(object, &patch);
         scene.put(object.clone(), "MODIFIED");
         reply(200, &object)
     })

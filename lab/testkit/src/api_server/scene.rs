@@ -83,6 +83,12 @@ impl Scene {
         self.objects.iter().filter(|((of, ..), _)| of == path).map(|(_, object)| object.clone()).collect()
     }
 
+    /// Each state that an object of the collection has had, since the versions last expired.
+    pub fn history(&self, path: &str) -> Vec<Value> {
+        let changes = self.changes.iter().filter(|change| change.path == path);
+        changes.map(|change| change.event["object"].clone()).collect()
+    }
+
     /// Expires all resource versions so far: watches have to start with a new listing.
     pub fn expire_versions(&mut self) {
         self.version += 1;
@@ -136,7 +142,8 @@ pub(super) fn text(value: &Value) -> String {
 }
 
 pub(super) fn place(object: &Value) -> Place {
-    let plural = format!("{}s", text(&object["kind"]).to_lowercase());
+    let kind = text(&object["kind"]).to_lowercase();
+    let plural = if kind.ends_with('s') { format!("{kind}es") } else { format!("{kind}s") };
     let version = text(&object["apiVersion"]);
     let root = if version.contains('/') { "apis" } else { "api" };
     let metadata = &object["metadata"];
