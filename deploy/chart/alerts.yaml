@@ -54,7 +54,7 @@ alerts:
     for: 2m
     severity: critical
     summary: Less than 10 % of the Linux server's pool is unwritten
-    description: Volumes are sparse files, and writes to them fail once the file system is full. Enlarge the disk and run `rds-csi storage-server grow`, or delete volumes or other files; `rds-csi storage-server check` on the server shows the space.
+    description: Volumes are sparse files, and writes to them fail once the file system is full. Enlarge the disk and run `rds-csi storage-server grow`, or delete volumes or other files. Deleted data keeps its space while it is in the trash; `kubectl rds trash` lists it, and `kubectl rds purge` frees it. `rds-csi storage-server check` on the server shows the space.
   # Only the leader has the series of pairs and problems. `last_over_time` bridges a change of the leader, which would end an alert and restart `for`.
   - alert: RdsCsiPairNotServed
     expr: last_over_time((sum by (appliance) (rds_csi_pair_server{state="serving"}))[2m:10s]) == 0
@@ -79,7 +79,25 @@ alerts:
     for: 2m
     severity: warning
     summary: A pool is full, with at most 5 % left for new volumes
-    description: New claims, expansions and snapshots are refused, or soon will be. The label `subject` names the pool. Add space, or delete volumes or snapshots.
+    description: New claims, expansions and snapshots are refused, or soon will be. The label `subject` names the pool. Add space, or delete volumes or snapshots and purge them from the trash.
+  - alert: RdsCsiTrashRemovedEarly
+    expr: last_over_time((sum by (subject) (rds_csi_problems{code="trash_removed_early"}))[30s:10s]) > 0
+    for: 0m
+    severity: warning
+    summary: Deleted data has left the trash before its time
+    description: It cannot be brought back. The label `subject` names the pool. `kubectl rds trash` lists the entries with the reason, until they are purged or their time is over.
+  - alert: RdsCsiScheduleFailed
+    expr: last_over_time((sum by (subject) (rds_csi_problems{code="schedule_failed"}))[30s:10s]) > 0
+    for: 5m
+    severity: warning
+    summary: A schedule has missed a run, or could not take a snapshot
+    description: Its claims and VMs keep their older snapshots. The label `subject` names the schedule, and `kubectl rds status` gives the reason.
+  - alert: RdsCsiRollbackWaits
+    expr: last_over_time((sum by (subject) (rds_csi_problems{code="rollback_waits"}))[30s:10s]) > 0
+    for: 2m
+    severity: critical
+    summary: A rollback has begun, and does not get on
+    description: Its volumes cannot be attached until it has ended. `kubectl rds status` names the claims and the cause.
   - alert: RdsCsiNodeSilent
     expr: last_over_time((sum by (subject) (rds_csi_problems{code="node_silent"}))[30s:10s]) > 0
     for: 2m

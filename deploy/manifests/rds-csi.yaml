@@ -1283,7 +1283,6 @@ spec:
   volumeLifecycleModes: [Persistent]
 ---
 # Source: rds-csi/templates/hotplug/webhooks.yaml
-# Adds the volume mounts that KubeVirt omits from its attachment pods.
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
 metadata:
@@ -1294,6 +1293,7 @@ metadata:
     app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 webhooks:
+  # Adds the volume mounts that KubeVirt omits from its attachment pods.
   - name: create.hotplug.rds.csi.srvlab.io
     admissionReviewVersions: [v1]
     failurePolicy: Ignore

@@ -11,7 +11,8 @@ use crate::objects::{Objects, list, text};
 use crate::root;
 
 /// Files in `values/`, without their extension.
-pub(crate) const SETS: [&str; 6] = ["minimal", "linux", "nodes", "everything", "cert-manager", "host-path"];
+pub(crate) const SETS: [&str; 7] =
+    ["minimal", "linux", "schedules", "nodes", "everything", "cert-manager", "host-path"];
 /// The names of the release and of its namespace.
 pub(crate) const RELEASE: &str = "rds-csi";
 /// The oldest version that the chart supports.

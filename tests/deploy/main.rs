@@ -8,6 +8,7 @@
 //! - `holds`: the admission policy for the annotations of attachment pods
 //! - `pair`: an appliance that is a mirrored pair of servers
 //! - `parameters`: the chart refuses the classes that a real controller refuses
+//! - `schedules`: their CronJobs and permissions
 //! - `scripts`: the builder of a release, ignored secrets, and the cgroups of test nodes
 //! - `platforms`: CDI, Argo CD, wrapper charts and distributions
 //! - `build`: the script `deploy/build`, and the five commands of the installation
@@ -50,6 +51,7 @@ mod parameters;
 mod platforms;
 mod policy;
 mod recovery;
+mod schedules;
 mod scripts;
 mod settings;
 mod strict;

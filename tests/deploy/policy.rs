@@ -20,7 +20,7 @@ pub(crate) const RULES: &[(&str, Rule)] = &[
     ("no rendered object contains a secret", access::no_secret_values),
     ("references resolve", access::references),
     ("node plugins get no key and no permissions", access::nodes_are_unprivileged),
-    ("webhooks fail open, within 2 s, and only for attachment pods", access::webhooks_are_narrow),
+    ("webhooks fail open, within 2 s, and only for attachment pods and new VMs", access::webhooks_are_narrow),
     ("every container that serves a port has probes", containers::probes),
     ("every container has resources", containers::resources),
     ("every image has a fixed version", containers::images),

@@ -3,6 +3,11 @@
 {{- define "rds-csi.controller" -}}{{ include "rds-csi.name" . }}-controller{{- end }}
 {{- define "rds-csi.node" -}}{{ include "rds-csi.name" . }}-node{{- end }}
 {{- define "rds-csi.webhook" -}}{{ include "rds-csi.name" . }}-webhook{{- end }}
+{{/* Mutating webhooks are called in the order of these names, and that for VMs has to precede KubeVirt's virt-api-mutator. */}}
+{{- define "rds-csi.webhookConfiguration" -}}
+{{- $name := include "rds-csi.webhook" . -}}
+{{ lt $name "virt" | ternary $name (print "rds-csi-" $name) }}
+{{- end }}
 {{- define "rds-csi.driver" -}}rds.csi.srvlab.io{{- end }}
 
 {{/* The audience of the node plugins' tokens. */}}
@@ -108,6 +113,13 @@ map of labels with none, which the API server returns. If the CSIDriver had stor
 {{- define "rds-csi.hasSnapshots" -}}
 {{- $enabled := toString (.Values.snapshots).enabled -}}
 {{- if or (eq $enabled "true") (and (eq $enabled "auto") (.Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1")) }}{{ include "rds-csi.hasLinux" . }}{{ end -}}
+{{- end }}
+
+{{/* The schedules as a JSON object. null removes an entry of an earlier file of values. */}}
+{{- define "rds-csi.schedules" -}}
+{{- $schedules := dict -}}
+{{- range $name, $values := .Values.schedules }}{{ if kindIs "map" $values }}{{ $_ := set $schedules $name $values }}{{ end }}{{ end -}}
+{{ toJson $schedules }}
 {{- end }}
 
 {{/* Not empty if the controllers may recover dead nodes, and not only report them. */}}
@@ -253,11 +265,14 @@ annotations:
 
 {{/* The specification of a Job on the controllers' nodes, up to its list of containers. */}}
 {{- define "rds-csi.job" -}}
-{{- $component := .component -}}
-{{- with .root -}}
 backoffLimit: 6
 activeDeadlineSeconds: 600
 ttlSecondsAfterFinished: 3600
+{{ include "rds-csi.jobPod" . }}
+{{- end }}
+{{- define "rds-csi.jobPod" -}}
+{{- $component := .component -}}
+{{- with .root -}}
 template:
   metadata:
     labels:

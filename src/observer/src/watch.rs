@@ -44,6 +44,8 @@ pub struct Settings {
     /// The pause after the first failure of a watch, and the shortest time between two listings or two watch requests.
     pub first_pause: Duration,
     pub longest_pause: Duration,
+    /// Whether a pool has a trash and snapshots. Otherwise VMs that do not run, and snapshots, are not watched.
+    pub has_linux_pool: bool,
     /// Where the CronJobs of the schedules are. Without it, none is watched.
     pub schedules_namespace: Option<String>,
 }
@@ -55,8 +57,17 @@ impl Settings {
             driver: driver.to_owned(),
             first_pause: Duration::from_millis(500),
             longest_pause: Duration::from_secs(30),
+            has_linux_pool: true,
             schedules_namespace: None,
         }
+    }
+
+    fn needs(&self, kind: Kind) -> bool {
+        if kind == Kind::Schedule {
+            return self.schedules_namespace.is_some();
+        }
+        self.has_linux_pool
+            || !matches!(kind, Kind::Vm | Kind::Snapshot | Kind::SnapshotContent | Kind::VmSnapshot)
     }
 }
 
@@ -113,11 +124,7 @@ impl Observer {
         spawn::<SnapshotFact>(client, settings, &shared, stop);
         spawn::<ContentFact>(client, settings, &shared, stop);
         spawn::<VmSnapshotFact>(client, settings, &shared, stop);
-        if settings.schedules_namespace.is_some() {
-            spawn::<ScheduleFact>(client, settings, &shared, stop);
-        } else {
-            apply::<ScheduleFact>(&shared, Change::NotInstalled(Instant::now().into_std()));
-        }
+        spawn::<ScheduleFact>(client, settings, &shared, stop);
         Self { shared }
     }
 
@@ -166,6 +173,9 @@ impl SimulatedKubernetes {
 }
 
 fn spawn<W: Watched>(client: &Client, settings: &Settings, shared: &Arc<Shared>, stop: &CancellationToken) {
+    if !settings.needs(W::KIND) {
+        return apply::<W>(shared, Change::NotInstalled(Instant::now().into_std()));
+    }
     let watching = watch_forever::<W>(client.clone(), settings.clone(), Arc::clone(shared));
     let stop = stop.clone();
     tokio::spawn(async move {

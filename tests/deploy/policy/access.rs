@@ -168,8 +168,11 @@ pub(super) fn webhooks_are_narrow(objects: &Objects) -> Vec<String> {
             };
             expect(text(webhook, "failurePolicy") == "Ignore", "does not fail open");
             expect(webhook["timeoutSeconds"].as_u64().is_some_and(|limit| limit <= 2), "has a long timeout");
+            let rule = &webhook["rules"][0];
+            let is_for_new_vms =
+                list(rule, "resources") == ["virtualmachines"] && list(rule, "operations") == ["CREATE"];
             expect(
-                webhook["objectSelector"]["matchLabels"]["kubevirt.io"] == "hotplug-disk",
+                is_for_new_vms || webhook["objectSelector"]["matchLabels"]["kubevirt.io"] == "hotplug-disk",
                 "selects other pods",
             );
             let excluded = &webhook["namespaceSelector"]["matchExpressions"][0];
@@ -177,9 +180,8 @@ pub(super) fn webhooks_are_narrow(objects: &Objects) -> Vec<String> {
                 text(excluded, "operator") == "NotIn" && has(excluded, "values", "kube-system"),
                 "selects kube-system",
             );
-            let rule = &webhook["rules"][0];
             let is_deletion = has(rule, "operations", "DELETE");
-            expect(list(rule, "resources") == ["pods"], "matches other resources");
+            expect(is_for_new_vms || list(rule, "resources") == ["pods"], "matches other resources");
             expect(
                 !is_deletion
                     || text(&webhook["matchConditions"][0], "expression").contains("kubevirt-controller"),

@@ -22,7 +22,7 @@
           - --dns={{ $name }}
           {{- end }}
           {{- if .Values.hotplug.enabled }}
-          - --webhook={{ include "rds-csi.webhook" . }}
+          - --webhook={{ include "rds-csi.webhookConfiguration" . }}
           {{- end }}
         securityContext:
           {{- include "rds-csi.confined" . | nindent 10 }}

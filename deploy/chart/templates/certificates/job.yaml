@@ -54,7 +54,7 @@ metadata:
 rules:
   - apiGroups: [admissionregistration.k8s.io]
     resources: [validatingwebhookconfigurations, mutatingwebhookconfigurations]
-    resourceNames: [{{ include "rds-csi.webhook" . }}]
+    resourceNames: [{{ include "rds-csi.webhookConfiguration" . }}]
     verbs: [get, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1

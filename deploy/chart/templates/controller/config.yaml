@@ -105,6 +105,9 @@ data:
     [kubernetes]
     enabled = true
     one_publish_per_vm = {{ .Values.controller.onePublishPerVm }}
+    {{- if include "rds-csi.schedules" . | fromJson }}
+    schedules_namespace = {{ .Release.Namespace | quote }}
+    {{- end }}
 
     [kubernetes.node_tokens]
     audience = {{ include "rds-csi.audience" . | quote }}

@@ -20,6 +20,22 @@ rules:
   - apiGroups: [kubevirt.io]
     resources: [virtualmachineinstances, virtualmachineinstancemigrations, kubevirts]
     verbs: [list, watch]
+  {{- if include "rds-csi.hasLinux" . }}
+  # For the trash and the lists: the identities of VMs, and the names of snapshots.
+  - apiGroups: [kubevirt.io]
+    resources: [virtualmachines]
+    verbs: [list, watch]
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshots, volumesnapshotcontents]
+    verbs: [list, watch]
+  - apiGroups: [snapshot.kubevirt.io]
+    resources: [virtualmachinesnapshots]
+    verbs: [list, watch]
+  # For the annotations that keep a claim's details until its volume is deleted.
+  - apiGroups: [""]
+    resources: [persistentvolumes]
+    verbs: [patch]
+  {{- end }}
   {{- if include "rds-csi.topologyKeys" . }}
   # The labels that a node plugin reports as its topology.
   - apiGroups: [""]

@@ -7,7 +7,7 @@ annotations:
 {{- end }}
 {{- end }}
 
-{{/* Fields of both webhooks. Without cert-manager, the Job for certificates sets clientConfig.caBundle. */}}
+{{/* Fields of all webhooks. Without cert-manager, the Job for certificates sets clientConfig.caBundle. */}}
 {{- define "rds-csi.webhookTarget" -}}
 admissionReviewVersions: [v1]
 failurePolicy: Ignore
@@ -15,9 +15,11 @@ timeoutSeconds: 2
 matchPolicy: Equivalent
 clientConfig:
   service: {name: {{ include "rds-csi.webhook" .root }}, namespace: {{ .root.Release.Namespace }}, path: {{ .path }}, port: 443}
+{{- if hasPrefix "/hotplug/" .path }}
 objectSelector:
   matchLabels:
     kubevirt.io: hotplug-disk
+{{- end }}
 namespaceSelector:
   matchExpressions:
     - key: kubernetes.io/metadata.name

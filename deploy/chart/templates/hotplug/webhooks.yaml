@@ -4,7 +4,7 @@
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingWebhookConfiguration
 metadata:
-  name: {{ include "rds-csi.webhook" . }}
+  name: {{ include "rds-csi.webhookConfiguration" . }}
   {{- include "rds-csi.webhookMetadata" . | nindent 2 }}
 webhooks:
   - name: delete.hotplug.{{ include "rds-csi.driver" . }}
@@ -17,20 +17,30 @@ webhooks:
     matchConditions:
       - name: by-virt-controller
         expression: request.userInfo.username == 'system:serviceaccount:{{ .Values.hotplug.kubevirtNamespace }}:kubevirt-controller'
-{{- if .Values.hotplug.mutate }}
+{{- if or .Values.hotplug.mutate (include "rds-csi.hasLinux" .) }}
 ---
-# Adds the volume mounts that KubeVirt omits from its attachment pods.
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
 metadata:
-  name: {{ include "rds-csi.webhook" . }}
+  name: {{ include "rds-csi.webhookConfiguration" . }}
   {{- include "rds-csi.webhookMetadata" . | nindent 2 }}
 webhooks:
+  {{- if .Values.hotplug.mutate }}
+  # Adds the volume mounts that KubeVirt omits from its attachment pods.
   - name: create.hotplug.{{ include "rds-csi.driver" . }}
     {{- include "rds-csi.webhookTarget" (dict "root" . "path" "/hotplug/create") | nindent 4 }}
     sideEffects: None
     reinvocationPolicy: IfNeeded
     rules:
       - {apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE], scope: Namespaced}
+  {{- end }}
+  {{- if include "rds-csi.hasLinux" . }}
+  # Gives a VM whose claims were undeleted its former UUID and serial number (docs/trash.md). It changes no other VM.
+  - name: identity.vm.{{ include "rds-csi.driver" . }}
+    {{- include "rds-csi.webhookTarget" (dict "root" . "path" "/vm/create") | nindent 4 }}
+    sideEffects: None
+    rules:
+      - {apiGroups: [kubevirt.io], apiVersions: [v1], resources: [virtualmachines], operations: [CREATE], scope: Namespaced}
+  {{- end }}
 {{- end }}
 {{- end }}

@@ -6,11 +6,15 @@
 
 mod answers;
 mod cluster;
+mod details;
 mod events;
 mod hotplug_facts;
 mod hotplug_holds;
 mod migrations;
+mod schedules;
 mod server;
+mod snapshots;
 mod tokens;
+mod vm_identity;
 mod watching;
 mod webhook;

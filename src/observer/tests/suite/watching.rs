@@ -11,29 +11,23 @@ use tokio_util::sync::CancellationToken;
 use types::SecondNode;
 
 use crate::cluster::{Cluster, DRIVER, SECOND, VOLUME, node, second_node, volume};
-use crate::server::{SimulatedApiServer, client, serve};
+use crate::server::{FIRST_PAUSE, SimulatedApiServer, client, serve, watch_settings};
 
 /// After this time a test fails.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(20);
-const FIRST_PAUSE: Duration = Duration::from_millis(10);
 
-struct Fixture {
-    server: SimulatedApiServer,
-    observer: Observer,
+pub(crate) struct Fixture {
+    pub(crate) server: SimulatedApiServer,
+    pub(crate) observer: Observer,
     stop: CancellationToken,
 }
 
 impl Fixture {
-    async fn of(cluster: &Cluster, prepare: impl FnOnce(&SimulatedApiServer)) -> Self {
+    pub(crate) async fn of(cluster: &Cluster, prepare: impl FnOnce(&SimulatedApiServer)) -> Self {
         let server = serve(cluster).await;
         prepare(&server);
-        let settings = Settings {
-            first_pause: FIRST_PAUSE,
-            longest_pause: Duration::from_millis(40),
-            ..Settings::of_driver(DRIVER)
-        };
         let stop = CancellationToken::new();
-        let observer = Observer::start(&client(&server), &settings, &stop);
+        let observer = Observer::start(&client(&server), &watch_settings(), &stop);
         Self { server, observer, stop }
     }
 
@@ -41,14 +35,22 @@ impl Fixture {
         Self::ready_with(&Cluster::recorded()).await
     }
 
-    async fn ready_with(cluster: &Cluster) -> Self {
+    pub(crate) async fn ready_with(cluster: &Cluster) -> Self {
         let fixture = Self::of(cluster, |_| ()).await;
         fixture.until(|index| Kind::ALL.iter().all(|kind| is_current(index, *kind))).await;
         fixture.server.until(|scene| scene.watching == Kind::ALL.len()).await;
         fixture
     }
 
-    async fn until(&self, condition: impl Fn(&Index) -> bool) {
+    /// Another observer of the same server, as after a restart.
+    pub(crate) async fn restarted(&self) -> Self {
+        let observer = Observer::start(&client(&self.server), &watch_settings(), &self.stop);
+        let fixture = Self { server: self.server.clone(), observer, stop: self.stop.clone() };
+        fixture.until(|index| Kind::ALL.iter().all(|kind| is_current(index, *kind))).await;
+        fixture
+    }
+
+    pub(crate) async fn until(&self, condition: impl Fn(&Index) -> bool) {
         let mut changes = self.observer.changes();
         let waiting = async {
             while !condition(&self.observer.index()) {
@@ -247,6 +249,19 @@ async fn a_refresh_shows_what_a_dead_watch_missed() {
         MigrationSeen::Ended { completed: true, lost: node("worker-a"), uid: Some(SECOND.to_owned()) };
     fixture.until(|index| ask(index) == Answer::Known(expect.clone())).await;
     assert_eq!(fixture.server.lists("/pods"), 1, "a refresh does not list the large kinds");
+}
+
+#[tokio::test]
+async fn without_a_linux_pool_and_schedules_their_kinds_are_not_requested() {
+    let server = serve(&Cluster::recorded()).await;
+    let settings = Settings { has_linux_pool: false, ..Settings::of_driver(DRIVER) };
+    let observer = Observer::start(&client(&server), &settings, &CancellationToken::new());
+    let unneeded = [Kind::Vm, Kind::Snapshot, Kind::SnapshotContent, Kind::VmSnapshot, Kind::Schedule];
+    server.until(|scene| scene.watching >= Kind::ALL.len() - unneeded.len()).await;
+    for kind in unneeded {
+        assert!(matches!(observer.index().health(kind), Health::NotInstalled { .. }), "{kind}");
+        assert_eq!(server.lists(kind.plural()), 0);
+    }
 }
 
 #[tokio::test]

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use observer::hotplug::{Reason, Settings as GuardSettings, WAITING_READY_LIMIT};
 use observer::{
-    CREATE_PATH, DELETE_PATH, Events, Health, Index, Kind, MAX_REVIEW_BYTES, Observer, Settings, TimeLimits,
-    Webhook, WebhookOutcome, WebhookSettings,
+    CREATE_PATH, DELETE_PATH, Events, Health, Index, Kind, MAX_REVIEW_BYTES, Observer, TimeLimits, Webhook,
+    WebhookOutcome, WebhookSettings,
 };
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{Cluster, DRIVER};
-use crate::server::{SimulatedApiServer, client, serve};
+use crate::server::{SimulatedApiServer, client, serve, watch_settings};
 use crate::watching::DEADLINE;
 
 pub(crate) const OLD_POD: &str = "hp-volume-4mzxk";
@@ -78,7 +78,7 @@ impl WebhookFixture {
         let server = serve(cluster).await;
         prepare(&server);
         let stop = CancellationToken::new();
-        let observer = Observer::start(&client(&server), &Settings::of_driver(DRIVER), &stop);
+        let observer = Observer::start(&client(&server), &watch_settings(), &stop);
         Self::start(server, observer, settings, stop).await
     }
 
