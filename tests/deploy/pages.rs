@@ -15,7 +15,7 @@ use crate::chart::{render_values, values_of_chart};
 use crate::strict::mistakes;
 use crate::{expect_none, root};
 
-pub(crate) const PAGES: [&str; 52] = [
+pub(crate) const PAGES: [&str; 54] = [
     "CHANGELOG.md",
     "README.md",
     "SECURITY.md",
@@ -55,7 +55,9 @@ pub(crate) const PAGES: [&str; 52] = [
     "docs/pools.md",
     "docs/production.md",
     "docs/recover.md",
+    "docs/rollback.md",
     "docs/routeros.md",
+    "docs/schedules.md",
     "docs/security.md",
     "docs/sizing.md",
     "docs/snapshots.md",
@@ -74,7 +76,7 @@ const GENERATED_PAGE: &str = "docs/configuration.md";
 /// The chart, as `deploy/build` leaves it.
 const CHART: &str = "target/install/rds-csi.tgz";
 /// The commands that `kubectl rds` does not pass to `ctl`.
-const PLUGIN_COMMANDS: [&str; 5] = ["bench", "bundle", "check", "explain", "undelete"];
+const PLUGIN_COMMANDS: [&str; 6] = ["bench", "bundle", "check", "explain", "rollback", "undelete"];
 /// Directories in `examples`.
 const EXAMPLES: [&str; 6] = ["block", "cloud-vm", "filesystem", "linux-server", "migrating-vm", "routeros"];
 /// The header of a table whose first column has values of the Go driver's chart.
@@ -262,6 +264,10 @@ pub(crate) fn example_values() -> String {
     fs::read_to_string(root().join("examples/routeros/values.yaml")).expect("the values for RouterOS")
 }
 
+fn values_with_snapshots() -> String {
+    fs::read_to_string(root().join("tests/deploy/values/linux.yaml")).expect("the values for a Linux server")
+}
+
 /// The `--set` arguments of a command.
 pub(crate) fn sets(command: &str) -> Vec<&str> {
     let words: Vec<_> = command.split_whitespace().collect();
@@ -347,7 +353,8 @@ fn examples_are_valid() {
     let mut tried = 0;
     for name in PAGES {
         for yaml in Page::read(name).yaml {
-            tried += check_example(name, &yaml, &example_values());
+            let base = if yaml.contains("schedules:") { values_with_snapshots() } else { example_values() };
+            tried += check_example(name, &yaml, &base);
         }
     }
     assert!(tried >= 8, "only {tried} examples were found");
