@@ -26,6 +26,8 @@ const PATIENCE: Duration = Duration::from_secs(120);
 const OBJECT_POLL: Duration = Duration::from_millis(500);
 /// For `ctl`: below [`TIMEOUT`].
 pub(crate) const CTL_DEADLINE: &str = "--deadline=25";
+/// Flux removes the fields that kubectl's own managers have set.
+pub(crate) const FIELD_MANAGER: &str = "--field-manager=rds-csi";
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Runs `rds-csi` until it ends or the input does. Without a terminal, no signal reaches a process in a pod when kubectl ends.
 const UNTIL_END_OF_INPUT: &str = r#"exec 3<&0
@@ -83,9 +85,9 @@ impl Kubectl {
             .map(drop)
     }
 
-    /// Merges `change` into an object. With a manager of its own, as GitOps tools remove the fields that kubectl manages.
+    /// Merges `change` into an object.
     pub(crate) fn patch(&self, object: &[&str], change: &Value) -> Result<()> {
-        let flags = ["--type=merge", "--field-manager=rds-csi", &format!("--patch={change}")];
+        let flags = ["--type=merge", FIELD_MANAGER, &format!("--patch={change}")];
         output(self.command().arg("patch").args(object).args(flags)).map(drop)
     }
 

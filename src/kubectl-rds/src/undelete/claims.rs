@@ -10,7 +10,7 @@ use serde_json::json;
 use super::choice::Wanted;
 use super::places::{self, Place, Step};
 use super::{Cluster, cdi, objects, swap};
-use crate::kubectl::{self, CTL_DEADLINE, Kubectl};
+use crate::kubectl::{self, CTL_DEADLINE, FIELD_MANAGER, Kubectl};
 use crate::objects::{Claim, Labels};
 use crate::replacement::{Replacement, Source, Target};
 
@@ -104,7 +104,8 @@ fn begin(cluster: Cluster<'_>, step: &Step, has_vm_failed: bool) -> Result<()> {
     match (&step.claim, step.place) {
         (None, _) => {
             ensure!(places::claim_of(kubectl, wanted)?.is_none(), places::name_is_taken(wanted));
-            kubectl.create(&[objects::claim(wanted, &volume)], &[])?;
+            kubectl.create(&[objects::claim(wanted, &volume)], &[FIELD_MANAGER])?;
+            disown(kubectl, wanted)?;
         }
         (Some(claim), Place::Pending) => reserve(kubectl, wanted, claim)?,
         (Some(claim), Place::Unfit) => {
@@ -126,6 +127,14 @@ fn begin(cluster: Cluster<'_>, step: &Step, has_vm_failed: bool) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Otherwise a server-side apply of the old manifest conflicts with the claim's creator. An empty list would not do: Kubernetes
+/// then invents a manager for all fields.
+fn disown(kubectl: &Kubectl, wanted: &Wanted) -> Result<()> {
+    let only_volume = json!({"manager": "rds-csi", "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1",
+                             "fieldsV1": {"f:spec": {"f:volumeName": {}}}});
+    patch(kubectl, wanted, &json!({"metadata": {"managedFields": [only_volume]}}))
 }
 
 /// Kubernetes refuses this if the claim has got a volume meanwhile, or is another one. Afterwards it binds no other volume.

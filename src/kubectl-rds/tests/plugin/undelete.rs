@@ -180,7 +180,11 @@ fn a_claim_comes_back_as_its_manifest_has_it_and_counts_as_filled() {
     let cluster = with_entries(json!([entry("pvc-1", "root", details)]));
     let output = succeeds(&cluster, "undelete shop/web");
     assert!(output.contains("UUID old and serial serial; set that in its manifest"), "{output}");
-    let Value::Object(claim) = &cluster.created()[0] else { panic!() };
+    expect_changes(
+        &cluster,
+        &["undelete-volume", "--field-manager=rds-csi", "managedFields", "create", "--finish"],
+    );
+    let claim = &cluster.created()[0];
     let (metadata, spec) = (&claim["metadata"], &claim["spec"]);
     assert_eq!(metadata["labels"], json!({"app": "web"}));
     let annotations = json!({
