@@ -236,6 +236,7 @@ async fn attach_a_volume(values: &str, nvme_port: u16) -> Result<()> {
         has_legacy_name: false,
         is_preallocated: false,
         is_read_only: false,
+        requester: Default::default(),
         volume: VolumeId::parse("pvc-1")?,
         directory: AppliancePath::parse("/csi")?,
         // blkid does not look for LVM or md on a device as small as a floppy disk.

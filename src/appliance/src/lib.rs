@@ -27,7 +27,7 @@ pub use remedy::{POOL_USER_PREFIX, Remedy, Site};
 pub use snapshots::{SnapshotSpec, StoredSnapshot};
 pub use trash::{
     DEFAULT_TRASH_SECONDS, EarlyRemoval, EntryKind, ImageSource, Keeping, MAX_DETAILS_BYTES, MAX_LABEL_BYTES,
-    MAX_TRASH_ENTRIES, Replacement, Requester, TrashEntry, TrashTotals, snapshot_of_entry,
+    MAX_TRASH_ENTRIES, Replacement, Requester, TrashEntry, TrashTotals, entry_of_snapshot, snapshot_of_entry,
 };
 pub use volumes::{
     Disk, DiskSpec, Presence, file_path, parse_driver_volume, volume_of_file, volume_of_file_name,

@@ -11,6 +11,7 @@ pub const MAX_TRASH_ENTRIES: usize = 10_000;
 pub const MAX_LABEL_BYTES: usize = 4_096;
 /// The same for [`Keeping::details`].
 pub const MAX_DETAILS_BYTES: usize = 65_536;
+const SNAPSHOT_PREFIX: &str = "snapshot-";
 
 /// How removed data is kept.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -82,7 +83,14 @@ pub struct EarlyRemoval {
 
 /// The ID with which a snapshot comes back from the entry with this ID.
 pub fn snapshot_of_entry(entry: &VolumeId) -> SnapshotId {
-    SnapshotId::for_name(&entry.to_name())
+    let same_uuid = entry.uuid().and_then(|uuid| SnapshotId::parse(&format!("{SNAPSHOT_PREFIX}{uuid}")).ok());
+    same_uuid.unwrap_or_else(|| SnapshotId::for_name(&entry.to_name()))
+}
+
+/// The entry from which this snapshot has come, if it was undeleted.
+pub fn entry_of_snapshot(snapshot: &SnapshotId) -> Option<VolumeId> {
+    let uuid = snapshot.as_str().strip_prefix(SNAPSHOT_PREFIX)?;
+    VolumeId::parse(&format!("{}{uuid}", VolumeId::PREFIX)).ok()
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

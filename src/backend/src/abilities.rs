@@ -14,8 +14,8 @@ use types::{AppliancePath, CopySource, FsType, HostAddress, NodeId, Nqn, Snapsho
 use crate::pair::{Order, Report};
 use crate::{
     Backend, BackendError, BlockPage, BlockQuery, Capacity, Claim, Claimant, Disk, DiskSpec, ExportId,
-    ExportSpec, ExportStatus, Host, Inventory, IssuedKey, Keeping, KeyChange, PoolIdentity, Presence,
-    SnapshotSpec, StoredSnapshot, TrashEntry,
+    ExportSpec, ExportStatus, Host, ImageSource, Inventory, IssuedKey, Keeping, KeyChange, PoolIdentity,
+    Presence, Replacement, SnapshotSpec, StoredSnapshot, TrashEntry,
 };
 
 /// Returns whether an orphaned disk or file is still unneeded.
@@ -167,7 +167,11 @@ pub trait Trash: Send + Sync {
 
     /// Makes an entry that was a snapshot a single snapshot again, with the ID that [`crate::snapshot_of_entry`] gives. Idempotent,
     /// and needs no term.
-    async fn undelete_snapshot(&self, claimant: Claimant, id: &VolumeId) -> Result<StoredSnapshot, BackendError>;
+    async fn undelete_snapshot(
+        &self,
+        claimant: Claimant,
+        id: &VolumeId,
+    ) -> Result<StoredSnapshot, BackendError>;
 
     /// Removes an entry for good, but never what it has become. Ends a replacement that is only prepared. Idempotent, and needs
     /// no term.
@@ -179,7 +183,7 @@ pub trait Trash: Send + Sync {
     ) -> Result<(), BackendError>;
 
     /// Says why [`Trash::prepare_replacement`] would fail now for one of these volumes, also for a lack of room for all of them
-    /// together. Read-only.
+    /// together. An export is the last cause that it names. Read-only.
     async fn foresee_replacements(&self, asked: &[(DiskSpec, ImageSource)]) -> Result<(), BackendError>;
 
     /// Copies the source, and sets aside the room that the volume's present data needs. The volume's data stays as it is, but
@@ -188,7 +192,11 @@ pub trait Trash: Send + Sync {
     ///
     /// Fails without a change: with [`BackendError::Full`]; with [`BackendError::Conflict`] if the volume has an export; with
     /// [`BackendError::Rejected`] if the source is missing, damaged or larger than the volume, or the server is older than 0.5.0.
-    async fn prepare_replacement(&self, spec: &DiskSpec, replacement: &Replacement) -> Result<(), BackendError>;
+    async fn prepare_replacement(
+        &self,
+        spec: &DiskSpec,
+        replacement: &Replacement,
+    ) -> Result<(), BackendError>;
 
     /// Swaps the prepared copy in, at one moment. It needs no room, and no source any more. Idempotent. Fails with
     /// [`BackendError::Conflict`], without a change, if the pool does not know the replacement.

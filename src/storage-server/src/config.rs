@@ -3,8 +3,9 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use std::time::Duration;
 
-use appliance::{Remedy, Site};
+use appliance::{DEFAULT_TRASH_SECONDS, Remedy, Site};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -33,11 +34,14 @@ pub struct ServerConfig {
     pub require_authentication: bool,
     /// Age at which a node's key is renewed, in seconds.
     pub key_lifetime_seconds: u64,
-    /// By how much the volumes' sizes and the snapshots' data may exceed the pool's space, in percent. Above 0, writes fail if the file
+    /// By how much the volumes' sizes and the blocks of snapshots and trash may exceed the pool's space, in percent. Above 0, writes fail if the file
     /// system fills up.
     pub overcommit_percent: u32,
     /// The pool's space, in bytes or with a unit, as in `"2TiB"` or `"3.84TB"`. Without it: the size of the file system, less other files and a reserve of 2 %.
     pub capacity_bytes: Option<u64>,
+    /// For this long, an entry of the trash holds its room: a claim or snapshot that needs the room is refused. Afterwards, and
+    /// with 0 at once, the entry is removed for it. In seconds.
+    pub trash_hold_seconds: u32,
     /// How long a group snapshot may pause the I/O of all volumes, in ms; it fails if it needs longer. Above a quarter of
     /// `keepAliveTmo`, a pause can make nodes reconnect.
     pub max_group_pause_ms: u64,
@@ -64,6 +68,7 @@ impl Default for ServerConfig {
             key_lifetime_seconds: 30 * 24 * 3_600,
             overcommit_percent: 0,
             capacity_bytes: None,
+            trash_hold_seconds: DEFAULT_TRASH_SECONDS,
             max_group_pause_ms: 1_250,
             reconnect_barrier: true,
             state_directory: None,
@@ -81,6 +86,10 @@ impl ServerConfig {
 
     pub(crate) fn command(&self, remedy: Remedy<'_>) -> String {
         self.site().command(remedy)
+    }
+
+    pub(crate) fn trash_hold(&self) -> Duration {
+        Duration::from_secs(self.trash_hold_seconds.into())
     }
 
     pub(crate) fn how_to_enlarge(&self) -> String {

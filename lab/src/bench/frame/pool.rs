@@ -119,6 +119,7 @@ impl TemporaryPool {
             has_legacy_name: false,
             is_preallocated: false,
             is_read_only: false,
+            requester: Default::default(),
             nqn: Nqn::of_volume(&Nqn::parse("nqn.bench")?, &volume)?,
             volume,
             directory: AppliancePath::parse("/bench")?,
@@ -216,7 +217,7 @@ impl TemporaryPool {
 
 pub(crate) fn new_snapshot_spec(of: &DiskSpec, reserved_percent: Option<u8>) -> anyhow::Result<SnapshotSpec> {
     let (id, volumes) = (new_snapshot_id()?, [of.volume.clone()].into());
-    Ok(SnapshotSpec { id, volumes, reserved_percent, taken_at_ms: None })
+    Ok(SnapshotSpec { id, volumes, reserved_percent, taken_at_ms: None, requester: Default::default() })
 }
 
 fn new_snapshot_id() -> anyhow::Result<SnapshotId> {

@@ -11,7 +11,9 @@ use tasks::timeout;
 use types::{ByteSize, CopySource, FsType, SnapshotContent, SnapshotId, VolumeId};
 
 use super::{LinuxServer, spec_message, timed_out, volume_id};
-use crate::{BackendError, Copies, DiskSpec, Presence, SnapshotSpec, StoredSnapshot, Volumes};
+use crate::{
+    BackendError, Copies, DiskSpec, Keeping, Presence, SnapshotSpec, StoredSnapshot, Volumes, messages,
+};
 
 /// Enough for tens of millions of extents. A dead server is noticed earlier, by its pings.
 const COPY_TIMEOUT: Duration = Duration::from_secs(1_800);
@@ -25,9 +27,9 @@ impl Copies for LinuxServer {
         if self.presence(&spec.volume, &spec.directory).await? != Presence::Absent {
             return self.change(change(None)).await;
         }
-        let images = vec![image_message(from)];
+        let images = vec![messages::of_image(from)];
         let volume_bytes = Some(spec.reserved_bytes());
-        self.copy(PrepareCopyRequest { images, volume_bytes, reserved_percent: None }, change).await
+        self.copy(PrepareCopyRequest { images, volume_bytes, ..PrepareCopyRequest::default() }, change).await
     }
 
     async fn take_snapshot(&self, spec: &SnapshotSpec) -> Result<SnapshotContent, BackendError> {
@@ -40,7 +42,11 @@ impl Copies for LinuxServer {
                 .iter()
                 .map(|volume| v1::Image { volume_id: volume.to_string(), snapshot_id: None });
             let (images, reserved_percent) = (images.collect(), spec.reserved_percent.map(u32::from));
-            self.copy(PrepareCopyRequest { images, volume_bytes: None, reserved_percent }, change).await?;
+            self.copy(
+                PrepareCopyRequest { images, reserved_percent, ..PrepareCopyRequest::default() },
+                change,
+            )
+            .await?;
         } else {
             self.change(change(None)).await?;
         }
@@ -51,11 +57,11 @@ impl Copies for LinuxServer {
     }
 
     async fn remove_snapshot(&self, spec: &SnapshotSpec) -> Result<(), BackendError> {
-        self.change(removal(spec)).await
+        self.change(removal(spec, None)).await
     }
 
     async fn file_system_of(&self, image: &CopySource) -> Result<Option<FsType>, BackendError> {
-        let found = self.ask(self.client.clone().get_file_system(image_message(image))).await?;
+        let found = self.ask(self.client.clone().get_file_system(messages::of_image(image))).await?;
         Ok(found.fs_type.as_deref().and_then(FsType::parse))
     }
 
@@ -73,7 +79,7 @@ impl Copies for LinuxServer {
 }
 
 impl LinuxServer {
-    async fn copy(
+    pub(super) async fn copy(
         &self,
         request: PrepareCopyRequest,
         change: impl FnOnce(Option<u64>) -> Change,
@@ -100,13 +106,9 @@ impl LinuxServer {
     }
 }
 
-fn image_message(image: &CopySource) -> v1::Image {
-    v1::Image { volume_id: image.volume.to_string(), snapshot_id: image.snapshot.clone().map(String::from) }
-}
-
-fn removal(spec: &SnapshotSpec) -> Change {
+pub(super) fn removal(spec: &SnapshotSpec, keeping: Option<Keeping>) -> Change {
     let change = if spec.id.is_member() { Change::RemoveMember } else { Change::RemoveSnapshot };
-    change(snapshot_message(spec))
+    change(v1::SnapshotSpec { keeping: keeping.map(messages::of_keeping), ..snapshot_message(spec) })
 }
 
 fn snapshot_message(spec: &SnapshotSpec) -> v1::SnapshotSpec {
@@ -115,15 +117,18 @@ fn snapshot_message(spec: &SnapshotSpec) -> v1::SnapshotSpec {
         volume_ids: spec.volumes.iter().map(VolumeId::to_string).collect(),
         reserved_percent: spec.reserved_percent.map(u32::from),
         taken_at_ms: spec.taken_at_ms,
+        requester: messages::of_requester(&spec.requester),
+        keeping: None,
     }
 }
 
-fn stored(message: v1::Snapshot) -> Result<StoredSnapshot, BackendError> {
+pub(super) fn stored(message: v1::Snapshot) -> Result<StoredSnapshot, BackendError> {
     let v1::Snapshot {
         snapshot_id,
         taken_at_ms,
         size_bytes,
         data_bytes,
+        frees_bytes,
         path,
         reserved_percent,
         is_given_up,
@@ -133,11 +138,12 @@ fn stored(message: v1::Snapshot) -> Result<StoredSnapshot, BackendError> {
     let sizes = size_bytes
         .iter()
         .map(|(id, bytes)| Ok((volume_id(id)?, ByteSize::try_from(*bytes).map_err(invalid)?)));
-    let data_bytes = data_bytes.iter().map(|(id, bytes)| Ok((volume_id(id)?, *bytes)));
+    let by_volume = |(id, bytes): (&String, &u64)| Ok((volume_id(id)?, *bytes));
     Ok(StoredSnapshot {
         id: SnapshotId::parse(&snapshot_id).map_err(invalid)?,
         content: SnapshotContent { sizes: sizes.collect::<Result<_, BackendError>>()?, taken_at_ms },
-        data_bytes: data_bytes.collect::<Result<_, BackendError>>()?,
+        data_bytes: data_bytes.iter().map(by_volume).collect::<Result<_, BackendError>>()?,
+        frees_bytes: frees_bytes.iter().map(by_volume).collect::<Result<_, BackendError>>()?,
         path,
         reserved_percent: reserved_percent.and_then(|percent| percent.try_into().ok()),
         is_given_up,
@@ -155,12 +161,16 @@ mod tests {
     fn a_member_is_removed_by_a_change_of_its_own() {
         let group = SnapshotId::for_group_name(&VolumeName::parse("both").unwrap());
         let of = |id| {
-            removal(&SnapshotSpec {
-                id,
-                volumes: [volume_id("pvc-1").unwrap()].into(),
-                reserved_percent: None,
-                taken_at_ms: None,
-            })
+            removal(
+                &SnapshotSpec {
+                    id,
+                    volumes: [volume_id("pvc-1").unwrap()].into(),
+                    reserved_percent: None,
+                    taken_at_ms: None,
+                    requester: Default::default(),
+                },
+                None,
+            )
         };
         assert!(matches!(of(group.member(0)), Change::RemoveMember(_)));
         assert!(matches!(of(group), Change::RemoveSnapshot(_)));

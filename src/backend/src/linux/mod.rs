@@ -226,6 +226,7 @@ fn spec_message(spec: &DiskSpec) -> VolumeSpec {
         nvme_port: spec.nvme_port.into(),
         is_preallocated: spec.is_preallocated,
         is_read_only: spec.is_read_only,
+        requester: messages::of_requester(&spec.requester),
     }
 }
 

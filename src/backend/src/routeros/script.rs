@@ -340,6 +340,7 @@ mod tests {
             has_legacy_name: false,
             is_preallocated: false,
             is_read_only: false,
+            requester: Default::default(),
             volume,
             directory: AppliancePath::parse("/storage-pool/csi").unwrap(),
             size: ByteSize::exactly(1_649_267_441_664).unwrap(),

@@ -59,6 +59,10 @@ pub(super) fn all(pool: &Pool) -> Vec<(&'static str, Outcome)> {
                 ("reconnects", barriers(pool)),
                 ("snapshots", snapshots(pool)),
             ]);
+            let removed = list(&pool.trash.early_removals());
+            outcomes.extend(
+                removed.map(|names| ("trash", warning(format!("removed before their time: {names}")))),
+            );
             outcomes
         }
     }
@@ -113,11 +117,16 @@ fn space(pool: &Pool, has_own_disk: bool) -> Outcome {
     );
     if let Some(doubt) = doubt_about_capacity(&pool.config)? {
         Ok(doubt)
+    } else if account.is_counting() {
+        ok(format!(
+            "{detail}; the first figure may rise, as the blocks of snapshots and trash are still being counted"
+        ))
     } else if capacity.free_bytes <= account.limit_bytes() / 100 * NEARLY_FULL_PERCENT {
-        warning(format!("nearly full: {detail}; {}", account.why_short()))
+        warning(format!("nearly full: {detail}; {}{}", account.how_to_purge(), account.why_short()))
     } else if has_own_disk && capacity.is_nearly_full() {
         warning(format!(
-            "nearly full: {detail}; delete volumes or snapshots, or {}",
+            "nearly full: {detail}; {}delete volumes or snapshots, or {}",
+            account.how_to_purge(),
             pool.config.how_to_enlarge()
         ))
     } else {

@@ -4,17 +4,19 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use appliance::Remedy;
+use appliance::{DiskSpec, Remedy};
 use types::{SnapshotId, VolumeId};
 
 use super::Pool;
 use super::guard::{Guard, Reviews};
 use super::health::PROBE_INTERVAL;
 use super::rounds::Task;
-use super::usage::MAX_PAUSE;
+use super::usage::{MAX_PAUSE, MIN_PAUSE};
 use crate::caller;
 use crate::error::Result;
 use crate::nvmet::RULE_RENEWAL;
+
+const ATTACHMENT_POLL: Duration = Duration::from_millis(2);
 
 impl Pool {
     /// Starts what a server does on its own, until the pool is closed. Each task has a thread, as the others can take long.
@@ -23,7 +25,7 @@ impl Pool {
         let mut guard = Guard::default();
         let mut reviews = Reviews::default();
         self.index.expect_patrol();
-        self.repeat(Task::Patrol, |pool| pool.patrol().map(|()| 2 * MAX_PAUSE))?;
+        self.repeat(Task::Patrol, Self::patrol)?;
         self.repeat(Task::Health, move |pool| {
             pool.probe_disk(now());
             Ok(PROBE_INTERVAL)
@@ -34,17 +36,19 @@ impl Pool {
         self.repeat(Task::Barrier, |pool| pool.nvmet.renew_barrier_rule().map(|()| RULE_RENEWAL))
     }
 
-    /// Only the first call reads the whole pool.
-    fn patrol(&self) -> Result<()> {
+    /// Only the first call reads the whole pool. Returns the pause until the next one.
+    fn patrol(&self) -> Result<Duration> {
         // The operator may be about to unmount the pool.
         if self.exports.is_stopped() {
-            return Ok(());
+            return Ok(2 * MAX_PAUSE);
         }
         let now = tasks::now();
         self.index.update()?;
         self.space.renew_provisions();
         self.hosts.release_later()?;
-        self.index.step_if_due(now)
+        self.index.step_if_due(now)?;
+        let has_unread_images = self.census.step()?;
+        Ok(if has_unread_images { MIN_PAUSE } else { 2 * MAX_PAUSE })
     }
 
     /// Writes once, which may never return.
@@ -69,7 +73,36 @@ impl Pool {
         if !has_entries || self.exports.is_stopped() {
             return Ok(MAX_PAUSE);
         }
-        self.step(|| self.trash.tend(|| self.copies.has_waiting()))
+        self.step(|| self.space.tend_trash(|| self.copies.has_waiting()))
+    }
+
+    /// After an attachment: the trash makes room for what the volume may write. That never fails the attachment. At the
+    /// deadline this returns, and the work goes on.
+    pub(super) fn make_room_for_attachment(&self, spec: &DiskSpec, deadline: tokio::time::Instant) {
+        if !self.space.may_lack_room_for(spec.size.bytes()).unwrap_or(true) {
+            return;
+        }
+        let (space, volume) = (self.space.clone(), spec.volume.clone());
+        let make_room = move || {
+            if let Err(error) = space.make_room_for_attachment(&volume) {
+                tracing::warn!(%volume, %error, "the trash cannot make room for an attached volume");
+            }
+        };
+        if !self.index.is_patrolled() {
+            return make_room();
+        }
+        let running = Arc::new(());
+        let while_running = running.clone();
+        let work = move || {
+            make_room();
+            drop(while_running);
+        };
+        if let Err(error) = caller::start_thread("room", self.closed.clone(), work) {
+            tracing::warn!(%error, "cannot start a thread that makes room for an attached volume");
+        }
+        while Arc::strong_count(&running) > 1 && tasks::now() < deadline {
+            tasks::block_for(ATTACHMENT_POLL);
+        }
     }
 
     /// Returns the read-only restore that it has revoked.

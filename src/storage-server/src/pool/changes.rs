@@ -1,10 +1,11 @@
 //! The controllers' changes. Those of a group share one [turn](super::turns), the write of the fence number, and the final syncs.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use appliance::{
     BackendError, Claimant, DiskSpec, ExportId, ExportSpec, FenceNumber, Host, Keeping, KeyChange,
-    SnapshotSpec,
+    Replacement, SnapshotSpec,
 };
 use planted::Bug;
 use types::{AppliancePath, NodeId, Nqn, VolumeId};
@@ -14,6 +15,9 @@ use super::copies::CopyError;
 use super::turns::Scope;
 use super::volumes::Chore;
 use crate::error::Result;
+
+/// How long the answer to attachments waits for the trash to make room. Cuts may be waiting behind it.
+const ATTACHMENTS_WAIT: Duration = Duration::from_secs(2);
 
 /// `Ok(None)` if the change was made, or the number by which the fence has refused it.
 pub type Changed = Result<Option<FenceNumber>, BackendError>;
@@ -35,6 +39,12 @@ pub enum Change {
     CloneVolume(DiskSpec, Option<u64>),
     CreateSnapshot(SnapshotSpec, Option<u64>),
     RemoveSnapshot(SnapshotSpec),
+    /// The same, but the trash keeps it.
+    DiscardSnapshot(SnapshotSpec, Keeping),
+    /// With the handle of its copy, unless it is prepared already.
+    PrepareReplacement(DiskSpec, Replacement, Option<u64>),
+    FinishReplacement(DiskSpec, VolumeId),
+    AbandonReplacement(DiskSpec, VolumeId),
 }
 
 /// What the changes of a group share.
@@ -55,7 +65,7 @@ impl Pool {
 
     /// Makes a change if `number` is higher than all before it. Otherwise changes nothing, and returns the stored number.
     pub fn change_for(&self, claimant: Option<&Claimant>, number: FenceNumber, change: &Change) -> Changed {
-        self.index.audit(|| self.commit(claimant, &[(number, change)]))?.remove(0)
+        self.make_all(claimant, &[(number, change)])?.remove(0)
     }
 
     /// Makes each change as [`Pool::change_for`] does, unless its volume is being copied, and starts what it leaves to be done.
@@ -76,7 +86,7 @@ impl Pool {
                 Err(error) => busy.push((position, error)),
             }
         }
-        let mut results = self.index.audit(|| self.commit(claimant, &free))?;
+        let mut results = self.make_all(claimant, &free)?;
         for (position, error) in busy {
             results.insert(position, Err(error));
         }
@@ -84,6 +94,21 @@ impl Pool {
             changes.iter().zip(&results).filter_map(|((_, change), result)| change.chore(result))
         {
             self.chores.begin(volume, chore);
+        }
+        Ok(results)
+    }
+
+    fn make_all(
+        &self,
+        claimant: Option<&Claimant>,
+        changes: &[(FenceNumber, &Change)],
+    ) -> Result<Vec<Changed>, BackendError> {
+        let results = self.index.audit(|| self.commit(claimant, changes))?;
+        let deadline = tasks::now() + ATTACHMENTS_WAIT;
+        for ((_, change), result) in changes.iter().zip(&results) {
+            if let (Change::Attach(spec, _), Ok(None)) = (change, result) {
+                self.make_room_for_attachment(spec, deadline);
+            }
         }
         Ok(results)
     }
@@ -162,10 +187,15 @@ impl Pool {
                 Scope::DATA.with(volume).and(if was_exported { Scope::EXPORTS } else { Scope::NOTHING })
             }
             Change::Resize(DiskSpec { volume, .. })
+            | Change::PrepareReplacement(DiskSpec { volume, .. }, ..)
+            | Change::FinishReplacement(DiskSpec { volume, .. }, _)
+            | Change::AbandonReplacement(DiskSpec { volume, .. }, _)
             | Change::Remove(volume, ..)
             | Change::UndoCreate(volume, _) => Scope::DATA.with(volume),
             Change::CreateSnapshot(spec, _) => Scope::DATA.with(&spec.id),
-            Change::RemoveSnapshot(spec) => self.index.scope_with_restores(&spec.id),
+            Change::RemoveSnapshot(spec) | Change::DiscardSnapshot(spec, _) => {
+                self.index.scope_with_restores(&spec.id)
+            }
             Change::Cut(..) if planted::is(Bug::CutWaitsForDeletions) => Scope::EVERYTHING,
             Change::Export(DiskSpec { volume, .. })
             | Change::Attach(DiskSpec { volume, .. }, _)
@@ -195,6 +225,9 @@ impl Pool {
                 self.volumes.check_port_of(spec)?;
                 let (record, image) = self.volumes.find_exportable(spec)?;
                 self.volumes.check_created(&record)?;
+                if !planted::is(Bug::PublishDuringRollback) {
+                    self.images.check_not_being_replaced(&record)?;
+                }
                 self.exports.attach(spec, &record, image, export)?;
             }
             Change::Cut(volume, node, nqn) => {
@@ -215,13 +248,13 @@ impl Pool {
             Change::Key(host, KeyChange::Remove) => self.exports.remove_key(host)?,
             Change::CloneVolume(spec, handle) => self.clone_volume(spec, *handle)?,
             Change::CreateSnapshot(spec, handle) => self.snapshots.create(spec, *handle)?,
-            Change::RemoveSnapshot(spec) if self.second_key.is_other_snapshot(spec)? => {
-                tracing::warn!(snapshot = %spec.id, "kept a snapshot that is not the one in the ledger");
+            Change::RemoveSnapshot(spec) => self.remove_snapshot(spec, None)?,
+            Change::DiscardSnapshot(spec, keeping) => self.remove_snapshot(spec, Some(keeping))?,
+            Change::PrepareReplacement(spec, replacement, handle) => {
+                self.replacements.prepare(spec, replacement, *handle)?
             }
-            Change::RemoveSnapshot(spec) => self.records.with_room(|| {
-                self.restores.keep_bases_of(spec)?;
-                self.snapshots.remove(spec)
-            })?,
+            Change::FinishReplacement(spec, id) => self.replacements.finish(spec, id)?,
+            Change::AbandonReplacement(_, id) => self.trash.abandon_replacement(id)?,
         }
         if let Change::Create(spec) | Change::CloneVolume(spec, _) = change
             && group.may_export
@@ -229,6 +262,17 @@ impl Pool {
             self.export_again(spec)?;
         }
         Ok(())
+    }
+
+    fn remove_snapshot(&self, spec: &SnapshotSpec, keeping: Option<&Keeping>) -> Result<()> {
+        if self.second_key.is_other_snapshot(spec)? {
+            tracing::warn!(snapshot = %spec.id, "kept a snapshot that is not the one in the ledger");
+            return Ok(());
+        }
+        self.records.with_room(|| {
+            self.restores.keep_bases_of(spec)?;
+            self.snapshots.remove(spec, keeping)
+        })
     }
 
     /// Repairs the volume's record, and creates its exports that the kernel does not have.
@@ -254,7 +298,7 @@ impl Pool {
             let prepared = self.copies.take(handle).map_err(CopyError::Other)?;
             self.copies.name_as_volume(prepared, spec, &file).map_err(CopyError::Naming)?;
         }
-        self.volumes.end_creation(spec, origin).map_err(CopyError::Naming)
+        self.volumes.end_creation(spec, origin, false).map_err(CopyError::Naming)
     }
 }
 
@@ -281,6 +325,8 @@ impl Change {
                 | Self::CloneVolume(..)
                 | Self::CreateSnapshot(..)
                 | Self::RemoveSnapshot(_)
+                | Self::DiscardSnapshot(..)
+                | Self::PrepareReplacement(..)
         )
     }
 
@@ -314,7 +360,12 @@ impl Change {
             Self::Key(host, _) => ("key", None, Some(&host.node)),
             Self::CloneVolume(spec, _) => ("clone", Some(&spec.volume), None),
             Self::CreateSnapshot(spec, _) => return of_snapshot("snapshot", spec),
-            Self::RemoveSnapshot(spec) => return of_snapshot("remove snapshot", spec),
+            Self::RemoveSnapshot(spec) | Self::DiscardSnapshot(spec, _) => {
+                return of_snapshot("remove snapshot", spec);
+            }
+            Self::PrepareReplacement(spec, ..) => ("prepare replacement", Some(&spec.volume), None),
+            Self::FinishReplacement(spec, _) => ("finish replacement", Some(&spec.volume), None),
+            Self::AbandonReplacement(spec, _) => ("abandon replacement", Some(&spec.volume), None),
         };
         let volume = volume.map(VolumeId::as_str);
         let node = node.map(NodeId::as_str);

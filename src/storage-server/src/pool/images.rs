@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use appliance::ImageSource;
 use types::{AppliancePath, CopySource, SnapshotId, VolumeId};
 
 use crate::error::{PoolError, Result};
@@ -79,22 +80,52 @@ impl Images {
         })
     }
 
+    pub(super) fn path_of_source(&self, source: &ImageSource) -> Result<PathBuf> {
+        let id = match source {
+            ImageSource::Live(image) => return self.path_of(image),
+            ImageSource::Entry(id) => id,
+        };
+        let path = self.records.trash_file(id);
+        if self.has(&self.records.replacement_file(id))
+            || !self.store.find(&path)?.is_some_and(|found| found.is_image)
+        {
+            return Err(PoolError::Conflict(format!(
+                "the trash has no data under {id}; `kubectl rds trash` shows what it has"
+            )));
+        }
+        Ok(path)
+    }
+
+    /// Refuses while a replacement of the volume is prepared. The ledger knows that too, unless it was restored.
+    pub(super) fn check_not_being_replaced(&self, record: &VolumeRecord) -> Result<()> {
+        match &record.replacement {
+            Some(id) if self.has(&self.records.replacement_file(id)) => Err(PoolError::Conflict(format!(
+                "a rollback of {} is unfinished; repeat `kubectl rds rollback`, or keep the present data with \
+                 `kubectl rds purge {id} --yes`",
+                record.volume
+            ))),
+            Some(_) | None => Ok(()),
+        }
+    }
+
     pub(super) fn intact_member(&self, id: &SnapshotId, volume: &VolumeId) -> Result<Origin> {
         let absent = || PoolError::Conflict(format!("it has no snapshot {id} of {volume}"));
         let record = self.records.snapshot(id)?.ok_or_else(absent)?;
         let member = record.members().find(|member| member.volume == *volume).ok_or_else(absent)?;
-        self.check_member(&record, &member).map(|()| member)
+        self.check_member(&record, &member).map(|_| member)
     }
 
-    pub(super) fn check_member(&self, record: &SnapshotRecord, member: &Origin) -> Result<()> {
+    pub(super) fn check_member(&self, record: &SnapshotRecord, member: &Origin) -> Result<Stored> {
         let path = self.records.snapshot_file(&record.id, &member.volume);
         let size_bytes = record.sizes.get(&member.volume).map(|size| size.bytes());
         if self.is_given_up(member) {
             return Err(PoolError::GivenUp(record.id.clone()));
         }
-        if self.store.find(&path)?.is_some_and(|found| found.is_image && Some(found.size_bytes) == size_bytes)
+        if let Some(found) = self.store.find(&path)?
+            && found.is_image
+            && Some(found.size_bytes) == size_bytes
         {
-            return Ok(());
+            return Ok(found);
         }
         Err(PoolError::Conflict(format!(
             "the file {} is missing or was changed: restore it from a backup, or delete the snapshot",

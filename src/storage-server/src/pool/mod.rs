@@ -9,12 +9,13 @@
 //! | `turns`, `fence` | in which order the pool is changed, and by whom |
 //! | `health`, `rounds` | whether the disk and the background tasks work |
 //! | `index` | what the pool has, and how that is kept up to date |
-//! | `trash` | deleted volumes |
+//! | `census` | the blocks of snapshots and trash, each counted once |
+//! | `trash` | deleted volumes and snapshots, and replaced data |
 //! | `space` | what is promised, and what can still be |
 //! | `exports` | the kernel's exports, with their hosts and keys |
 //! | `second_key` | what is checked before data is removed or an export ends |
 //! | `volumes` | volumes, with their preallocation and thinning |
-//! | `copies` | the copies for clones and snapshots, and the snapshots |
+//! | `copies` | the copies for clones, snapshots and replacements, and the snapshots |
 //! | `guard` | what is given up when space runs short |
 //!
 //! # The order of locks
@@ -26,9 +27,11 @@
 //! 2. The locks of images, for a copy or a preallocation. A change does not wait for them, but is refused.
 //! 3. One turn, which includes the lock between processes.
 //! 4. The index's `patrol`, or the trash's `leaving`, but never both.
-//! 5. Any other mutex of a part, one at a time, and not across IO.
+//! 5. The census's register, and not across IO.
+//! 6. Any other mutex of a part, one at a time, and not across IO.
 
 mod background;
+mod census;
 mod changes;
 mod copies;
 mod exports;
@@ -61,8 +64,9 @@ use crate::settings::Settings;
 use crate::store::Store;
 use crate::system::{Hold, System};
 use crate::witness::Witness;
+use census::Census;
 pub use changes::{Change, Changed};
-use copies::{Copies, Snapshots};
+use copies::{Copies, Replacements, Snapshots};
 pub use copies::{PreparedCopy, Purpose};
 pub use exports::Restored;
 use exports::{Exports, Hosts};
@@ -92,6 +96,7 @@ pub struct Pool {
     pub(crate) health: Health,
     rounds: Rounds,
     pub(crate) index: Arc<Index>,
+    census: Arc<Census>,
     pub(crate) trash: Arc<Trash>,
     pub(crate) space: Arc<Space>,
     pub(crate) hosts: Arc<Hosts>,
@@ -101,6 +106,7 @@ pub struct Pool {
     chores: Arc<Chores>,
     copies: Arc<Copies>,
     snapshots: Snapshots,
+    replacements: Replacements,
     pub(crate) expendables: Expendables,
     restores: Restores,
     pub(crate) workers: Workers,
@@ -143,20 +149,22 @@ impl Pool {
         };
         let closed = CancellationToken::new();
         let index = Arc::new(Index::new(&shared));
-        let trash = Arc::new(Trash::new(&shared, index.clone()));
-        let space = Arc::new(Space::new(&shared, index.clone(), trash.clone()));
+        let census = Arc::new(Census::new(&shared, index.clone()));
+        let trash = Arc::new(Trash::new(&shared, index.clone(), census.clone()));
+        let space = Arc::new(Space::new(&shared, index.clone(), census.clone(), trash.clone()));
         let hosts = Arc::new(Hosts::new(&shared, index.clone()));
         let exports = Arc::new(Exports::new(&shared, index.clone(), hosts.clone()));
         let volumes =
             Arc::new(Volumes::new(&shared, index.clone(), space.clone(), trash.clone(), exports.clone()));
-        let copies = Arc::new(Copies::new(&shared, index.clone(), space.clone()));
+        let copies = Arc::new(Copies::new(&shared, index.clone(), census.clone(), space.clone()));
         Ok(Self {
             fence: Fence::new(&shared),
             health: Health::new(shared.records.clone()),
             rounds: Rounds::default(),
             second_key: SecondKey::new(&shared, exports.clone()),
             chores: Arc::new(Chores::new(volumes.clone(), closed.clone())),
-            snapshots: Snapshots::new(&shared, index.clone(), space.clone(), exports.clone(), copies.clone()),
+            snapshots: Snapshots::new(&shared, trash.clone(), exports.clone(), copies.clone()),
+            replacements: Replacements::new(&shared, trash.clone(), exports.clone(), copies.clone()),
             expendables: Expendables::new(
                 &shared,
                 index.clone(),
@@ -172,6 +180,7 @@ impl Pool {
             images: shared.images,
             turns: shared.turns,
             index,
+            census,
             trash,
             space,
             hosts,

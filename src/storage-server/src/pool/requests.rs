@@ -6,10 +6,12 @@ use std::time::{Duration, Instant};
 
 use appliance::{
     BackendError, BlockPage, BlockQuery, Capacity, Claim, Claimant, Disk, DiskSpec, ExportStatus,
-    FenceNumber, Host, IssuedKey, PoolIdentity, Presence, StoredSnapshot, TrashEntry,
+    FenceNumber, Host, ImageSource, IssuedKey, PoolIdentity, Presence, StoredSnapshot, TrashEntry,
+    snapshot_of_entry,
 };
 use types::{AppliancePath, CopySource, FsType, NodeId, SnapshotId, VolumeId};
 
+use super::census::Cost;
 use super::copies::MAX_STALL;
 use super::turns::Scope;
 use super::{Change, Pool, PreparedCopy, Purpose, Restored};
@@ -125,8 +127,42 @@ impl Pool {
         self.records.identity()?.admit(claimant)?;
         self.config.reload();
         self.index.audit(|| {
-            self.trash.undelete(spec, |needed_bytes| self.space.check_room_beside_trash(needed_bytes))
+            self.trash.undelete(spec, |image| {
+                let cost = || Cost::of(spec.size.bytes().saturating_sub(self.census.alone_bytes(image)));
+                self.space.check_beside_trash(cost, "it stays in the trash")
+            })
         })
+    }
+
+    /// Makes an entry that was a snapshot a snapshot again. Its record stays until [`Pool::purge`], so that this can be repeated.
+    pub fn undelete_snapshot(
+        &self,
+        claimant: Option<&Claimant>,
+        id: &VolumeId,
+    ) -> Result<StoredSnapshot, BackendError> {
+        let snapshot = snapshot_of_entry(id);
+        self.index.update()?;
+        let turn = self.turns.take(Scope::DATA.with(&snapshot))?;
+        self.records.identity()?.admit(claimant)?;
+        self.index.audit(|| self.trash.undelete_snapshot(id))?;
+        drop(turn);
+        let deleted = || BackendError::conflict(format!("{snapshot} was deleted again meanwhile"));
+        self.snapshots.list(Some(&snapshot))?.pop().ok_or_else(deleted)
+    }
+
+    /// Fails as the preparation of all of these replacements would now.
+    pub fn foresee_replacements(&self, asked: &[(DiskSpec, ImageSource)]) -> Result<(), BackendError> {
+        self.config.reload();
+        self.replacements.foresee(asked)
+    }
+
+    /// The copy for [`Change::PrepareReplacement`].
+    pub fn copy_for_replacement(
+        &self,
+        spec: &DiskSpec,
+        source: &ImageSource,
+    ) -> Result<PreparedCopy, BackendError> {
+        self.replacements.copy(spec, source)
     }
 
     /// Removes an entry, if it exists. The volume that it may have become stays.

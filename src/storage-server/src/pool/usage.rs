@@ -39,7 +39,7 @@ impl Usage {
         self.writable_bytes.saturating_sub(self.reserve_bytes())
     }
 
-    /// As if the trash were empty. It is too much by the blocks that the trash shares.
+    /// As if that much of the trash were gone. It is too much by the blocks that the trash shares with volumes.
     pub(super) fn without_trash(self, trash_bytes: u64) -> Self {
         Self { writable_bytes: self.writable_bytes.saturating_add(trash_bytes).min(self.size_bytes), ..self }
     }
@@ -56,6 +56,11 @@ impl Usage {
     /// What all restores together may write in a pool that has promised everything. It comes out of the reserve, as the ballast does.
     pub(super) fn allowance_bytes(self) -> u64 {
         self.reserve_bytes().saturating_sub(BALLAST_BYTES) / 2
+    }
+
+    /// By how much urgent requests may exceed the limit before an entry of the trash has to go. It comes out of the reserve.
+    pub(super) fn urgent_bytes(self) -> u64 {
+        self.reserve_bytes() / 4
     }
 
     /// Until the next look at the file system.

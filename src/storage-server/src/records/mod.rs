@@ -7,7 +7,8 @@
 //! .rds-csi/exports/pvc-1/5.cut    an export that was cut
 //! .rds-csi/snapshots/snapshot-1/  a snapshot: snapshot.json and pvc-1.img, or `lost` once it is given up
 //! .rds-csi/bases/pvc-2.img        the data with which a read-only restore began, if its snapshot may be gone
-//! .rds-csi/trash/pvc-3.img        a deleted volume, under the ID with which it would come back; and pvc-3.json
+//! .rds-csi/trash/pvc-3.img        deleted or replaced data, under the ID with which it would come back; and pvc-3.json
+//! .rds-csi/trash/pvc-4.new        the data that a prepared replacement will give a volume
 //! .rds-csi/hosts/NQN.json         a host with exports, and its key
 //! .rds-csi/ledger/000007.backup   a backup of the ledger; `latest` links to the newest
 //! .rds-csi/fence                  the highest fence number that was accepted; also the lock
@@ -51,7 +52,7 @@ use crate::store::Store;
 use crate::system::{Disk, Hold, Naming, System};
 pub(crate) use ballast::BALLAST_BYTES;
 pub(crate) use snapshots::{Origin, SnapshotRecord, reserved_bytes, snapshot_path};
-pub(crate) use trash::TrashRecord;
+pub(crate) use trash::{Kind, Removal, TrashRecord};
 
 /// [`AppliancePath`] has no hidden components, so no volume is in it.
 const STATE_DIRECTORY: &str = ".rds-csi";
@@ -84,6 +85,15 @@ pub(crate) struct VolumeRecord {
     /// Present if the volume is a read-only restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) origin: Option<Origin>,
+    /// Since 1970. Absent if a release before 0.5.0 made the volume, or it was undeleted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) created_at_ms: Option<u64>,
+    /// It is known to be no clone, and its data was never replaced.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) began_empty: bool,
+    /// The last replacement that was begun. It is prepared for as long as its copy exists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) replacement: Option<VolumeId>,
 }
 
 impl VolumeRecord {
@@ -97,7 +107,16 @@ impl VolumeRecord {
             is_preallocated: spec.is_preallocated,
             unfinished: None,
             origin: None,
+            created_at_ms: None,
+            began_empty: false,
+            replacement: None,
         }
+    }
+
+    /// The record by `spec`, with what only this one knows.
+    pub(crate) fn renewed(self, spec: &DiskSpec) -> Self {
+        let Self { unfinished, origin, created_at_ms, began_empty, replacement, .. } = self;
+        Self { unfinished, origin, created_at_ms, began_empty, replacement, ..Self::of(spec) }
     }
 
     /// `None` unless the volume is a read-only restore that is not expendable.

@@ -4,7 +4,8 @@
 //! `pvc-1.del`, in place of `pvc-1.img`: that tells it from a lost file. A snapshot that was given up has the marker `lost`.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 
 use appliance::SnapshotSpec;
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,6 @@ use types::{ByteSize, SnapshotId, VolumeId};
 use super::{Records, STATE_DIRECTORY};
 use crate::durable::if_there;
 use crate::error::{PoolError, Result};
-use crate::store::ImageCopy;
 use crate::system::Naming;
 
 const DIRECTORY: &str = "snapshots";
@@ -176,15 +176,15 @@ impl Records {
         Ok(names.iter().filter_map(|name| VolumeId::parse(name.strip_suffix(DATA_SUFFIX)?).ok()).collect())
     }
 
+    /// `name` gives the image of a member a durable path.
     pub(crate) fn store_snapshot(
         &self,
         record: &SnapshotRecord,
-        files: &BTreeMap<VolumeId, Box<dyn ImageCopy>>,
+        name: impl Fn(&VolumeId, &Path) -> io::Result<()>,
     ) -> Result<()> {
         let (new, path) = (self.remove_incomplete()?, self.path(&snapshot_path(&record.id)));
-        self.store_maker(record.id.as_str())?;
         self.disk.create_directory(&self.state, &new)?;
-        files.iter().try_for_each(|(volume, copy)| copy.persist(&new.join(file_name(volume))))?;
+        record.sizes.keys().try_for_each(|volume| name(volume, &new.join(file_name(volume))))?;
         self.write(&new.join(RECORD), record)?;
         self.disk.change(Naming::Rename { from: &new, to: &path })?;
         self.sync_snapshots()

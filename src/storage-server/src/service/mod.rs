@@ -1,5 +1,6 @@
 //! The protocol `rdscsi.storage.v1`, on one connection.
 
+mod parse;
 mod workers;
 
 use std::collections::BTreeSet;
@@ -13,16 +14,14 @@ use std::time::Duration;
 
 use appliance::messages::MAX_GROUP_CHANGES;
 use appliance::{
-    BackendError, BlockPage, BlockQuery, Claimant, Disk, DiskSpec, ExportSpec, ExportStatus, FenceNumber,
-    Host, Keeping, KeyChange, Presence, SnapshotSpec, StoredSnapshot, messages,
+    BackendError, BlockPage, BlockQuery, Disk, ExportStatus, FenceNumber, Presence, StoredSnapshot, messages,
 };
-use proto::storage::v1::change_request::Change as ChangeMessage;
 use proto::storage::v1::storage_server_server::{StorageServer, StorageServerServer};
 use proto::storage::v1::{
     self, Capabilities, ChangeReply, ChangeRequest, Fence, GetCapabilitiesRequest, GetCapacityReply,
     GetCapacityRequest, GetFenceRequest, GetHostKeyReply, GetVolumeReply, ListExportsReply,
     ListExportsRequest, ListUnusedFilesReply, ListUnusedFilesRequest, ListVolumesReply, ListVolumesRequest,
-    Volume, VolumeLocation, VolumeSpec,
+    Volume, VolumeLocation,
 };
 use tasks::sleep;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -32,12 +31,13 @@ use tonic::codegen::BoxStream;
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
 use tonic::{Request, Response, Status};
-use types::{
-    AppliancePath, ByteSize, CopySource, Generation, HostKey, IdError, MAX_GROUP_VOLUMES, NodeId, Nqn,
-    SnapshotId, VolumeId,
-};
+use types::{AppliancePath, SnapshotId, VolumeId};
 
-use crate::pool::{Change, Pool, Purpose};
+use crate::pool::Pool;
+use parse::{
+    missing, parse, parse_change, parse_claimant, parse_copy, parse_host, parse_image, parse_location,
+    parse_replaced, parse_snapshot_id, parse_spec,
+};
 use workers::Work;
 pub(crate) use workers::Workers;
 
@@ -199,6 +199,7 @@ impl StorageServer for Service {
             preallocates: true,
             version,
             undoes_creations: true,
+            replaces: true,
         }))
     }
 
@@ -331,6 +332,24 @@ impl StorageServer for Service {
         Ok(Response::new(v1::UndeleteReply {}))
     }
 
+    async fn undelete_snapshot(&self, request: Request<v1::UndeleteSnapshotRequest>) -> Answer<v1::Snapshot> {
+        let v1::UndeleteSnapshotRequest { claimant, id } = request.into_inner();
+        let (claimant, id) = (parse_claimant(claimant)?, parse("id", &id, VolumeId::parse)?);
+        let stored =
+            self.run(Work::Change, move |pool| pool.undelete_snapshot(claimant.as_ref(), &id)).await?;
+        Ok(Response::new(snapshot_message(stored)))
+    }
+
+    async fn foresee_replacements(
+        &self,
+        request: Request<v1::ForeseeReplacementsRequest>,
+    ) -> Answer<v1::ForeseeReplacementsReply> {
+        let asked =
+            request.into_inner().volumes.into_iter().map(parse_replaced).collect::<Result<Vec<_>, _>>()?;
+        self.run(Work::Copy, move |pool| pool.foresee_replacements(&asked)).await?;
+        Ok(Response::new(v1::ForeseeReplacementsReply {}))
+    }
+
     async fn purge(&self, request: Request<v1::PurgeRequest>) -> Answer<v1::PurgeReply> {
         let v1::PurgeRequest { claimant, id, only_if_undeleted } = request.into_inner();
         let (claimant, id) = (parse_claimant(claimant)?, parse("id", &id, VolumeId::parse)?);
@@ -342,16 +361,14 @@ impl StorageServer for Service {
         &self,
         request: Request<v1::PrepareCopyRequest>,
     ) -> Answer<Self::PrepareCopyStream> {
-        let v1::PrepareCopyRequest { images, volume_bytes, reserved_percent } = request.into_inner();
-        if !(1..=MAX_GROUP_VOLUMES).contains(&images.len()) {
-            return Err(Status::invalid_argument(format!("images: must be 1 to {MAX_GROUP_VOLUMES}")));
-        }
-        let images = images.into_iter().map(parse_image).collect::<Result<Vec<_>, _>>()?;
-        let purpose = match volume_bytes {
-            Some(bytes) => Purpose::Volume { bytes },
-            None => Purpose::Snapshot { reserved_percent: parse_share(reserved_percent)? },
+        let request = request.into_inner();
+        let copy = if let Some(replaced) = request.replaced {
+            let (spec, source) = parse_replaced(replaced)?;
+            self.run(Work::Copy, move |pool| pool.copy_for_replacement(&spec, &source)).await?
+        } else {
+            let (images, purpose) = parse_copy(request)?;
+            self.run(Work::Copy, move |pool| pool.prepare_copy(&images, purpose)).await?
         };
-        let copy = self.run(Work::Copy, move |pool| pool.prepare_copy(&images, purpose)).await?;
         let until_closed = tokio_stream::once(()).chain(tokio_stream::pending());
         Ok(Response::new(Box::pin(
             until_closed.map(move |()| Ok(v1::PreparedCopy { handle: copy.handle() })),
@@ -402,140 +419,17 @@ fn to_message(disk: Disk) -> Volume {
 }
 
 fn snapshot_message(stored: StoredSnapshot) -> v1::Snapshot {
-    let StoredSnapshot { id, content, data_bytes, path, reserved_percent, is_given_up } = stored;
+    let StoredSnapshot { id, content, data_bytes, frees_bytes, path, reserved_percent, is_given_up } = stored;
     v1::Snapshot {
         snapshot_id: id.into(),
         taken_at_ms: content.taken_at_ms,
         size_bytes: content.sizes.into_iter().map(|(volume, size)| (volume.into(), size.bytes())).collect(),
         data_bytes: data_bytes.into_iter().map(|(volume, bytes)| (volume.into(), bytes)).collect(),
+        frees_bytes: frees_bytes.into_iter().map(|(volume, bytes)| (volume.into(), bytes)).collect(),
         path,
         reserved_percent: reserved_percent.map(u32::from),
         is_given_up,
     }
-}
-
-fn parse<T>(name: &str, text: &str, parser: fn(&str) -> Result<T, IdError>) -> Result<T, Status> {
-    parser(text).map_err(|error| Status::invalid_argument(format!("{name} {error}")))
-}
-
-fn missing(name: &str) -> Status {
-    Status::invalid_argument(format!(
-        "{name}: missing; is the program on the server older than the controllers?"
-    ))
-}
-
-fn parse_location(location: VolumeLocation) -> Result<(VolumeId, AppliancePath), Status> {
-    let volume = parse("volume_id", &location.volume_id, VolumeId::parse)?;
-    Ok((volume, parse("directory", &location.directory, AppliancePath::parse)?))
-}
-
-fn parse_spec(spec: VolumeSpec) -> Result<DiskSpec, Status> {
-    let (volume, directory) = parse_location(spec.location.ok_or_else(|| missing("location"))?)?;
-    let size = ByteSize::try_from(spec.size_bytes);
-    let port = u16::try_from(spec.nvme_port).ok().filter(|port| *port != 0);
-    Ok(DiskSpec {
-        has_legacy_name: false,
-        is_preallocated: spec.is_preallocated,
-        is_read_only: spec.is_read_only,
-        volume,
-        directory,
-        size: size.map_err(|error| Status::invalid_argument(format!("size_bytes: {error}")))?,
-        nqn: parse("nqn", &spec.nqn, Nqn::parse)?,
-        nvme_port: port.ok_or_else(|| Status::invalid_argument("nvme_port: is not from 1 to 65535"))?,
-    })
-}
-
-fn parse_claimant(claimant: Option<v1::Claimant>) -> Result<Option<Claimant>, Status> {
-    claimant.map(messages::claimant).transpose().map_err(Status::invalid_argument)
-}
-
-fn parse_host(host: Option<v1::Host>) -> Result<Host, Status> {
-    let host = host.ok_or_else(|| missing("host"))?;
-    Ok(Host {
-        node: parse("node_id", &host.node_id, NodeId::parse)?,
-        nqn: parse("nqn", &host.nqn, Nqn::parse)?,
-    })
-}
-
-fn parse_snapshot_id(id: Option<String>) -> Result<Option<SnapshotId>, Status> {
-    id.map(|id| parse("snapshot_id", &id, SnapshotId::parse)).transpose()
-}
-
-fn parse_image(image: v1::Image) -> Result<CopySource, Status> {
-    Ok(CopySource {
-        volume: parse("volume_id", &image.volume_id, VolumeId::parse)?,
-        snapshot: parse_snapshot_id(image.snapshot_id)?,
-    })
-}
-
-fn parse_snapshot(spec: v1::SnapshotSpec) -> Result<SnapshotSpec, Status> {
-    let volumes = spec.volume_ids.iter().map(|id| parse("volume_ids", id, VolumeId::parse));
-    Ok(SnapshotSpec {
-        id: parse("snapshot_id", &spec.snapshot_id, SnapshotId::parse)?,
-        volumes: volumes.collect::<Result<_, _>>()?,
-        reserved_percent: parse_share(spec.reserved_percent)?,
-        taken_at_ms: spec.taken_at_ms,
-    })
-}
-
-fn parse_share(percent: Option<u32>) -> Result<Option<u8>, Status> {
-    let below_100 = |percent| u8::try_from(percent).ok().filter(|percent| *percent < 100);
-    let invalid = || Status::invalid_argument("reserved_percent: is not from 0 to 99");
-    percent.map(|percent| below_100(percent).ok_or_else(invalid)).transpose()
-}
-
-fn parse_change(change: Option<ChangeMessage>) -> Result<Change, Status> {
-    Ok(match change.ok_or_else(|| missing("change"))? {
-        ChangeMessage::Create(spec) => Change::Create(parse_spec(spec)?),
-        ChangeMessage::Export(spec) => Change::Export(parse_spec(spec)?),
-        ChangeMessage::Resize(spec) => Change::Resize(parse_spec(spec)?),
-        ChangeMessage::Attach(v1::Attach { volume, generation, nqn, host, attached_node_ids }) => {
-            let attached = attached_node_ids.iter().map(|id| parse("attached_node_ids", id, NodeId::parse));
-            let export = ExportSpec {
-                generation: Generation(generation),
-                nqn: parse("nqn", &nqn, Nqn::parse)?,
-                host: parse_host(host)?,
-                attached: attached.collect::<Result<_, _>>()?,
-            };
-            Change::Attach(parse_spec(volume.ok_or_else(|| missing("volume"))?)?, export)
-        }
-        ChangeMessage::Cut(cut) => Change::Cut(
-            parse("volume_id", &cut.volume_id, VolumeId::parse)?,
-            parse("node_id", &cut.node_id, NodeId::parse)?,
-            parse("nqn", &cut.nqn, Nqn::parse)?,
-        ),
-        ChangeMessage::RenewKey(v1::RenewKey { host, replaces }) => {
-            Change::Key(parse_host(host)?, KeyChange::Renew(parse("replaces", &replaces, HostKey::parse)?))
-        }
-        ChangeMessage::EndExport(export) => {
-            Change::EndExport(messages::export_id(export).map_err(Status::invalid_argument)?)
-        }
-        ChangeMessage::ConfirmExports(v1::ConfirmExports { exports }) => Change::ConfirmExports(
-            exports
-                .into_iter()
-                .map(messages::export_id)
-                .collect::<Result<_, _>>()
-                .map_err(Status::invalid_argument)?,
-        ),
-        ChangeMessage::RemoveKey(host) => Change::Key(parse_host(Some(host))?, KeyChange::Remove),
-        ChangeMessage::CloneVolume(v1::CloneVolume { volume, handle }) => {
-            Change::CloneVolume(parse_spec(volume.ok_or_else(|| missing("volume"))?)?, handle)
-        }
-        ChangeMessage::CreateSnapshot(v1::CreateSnapshot { snapshot, handle }) => {
-            Change::CreateSnapshot(parse_snapshot(snapshot.ok_or_else(|| missing("snapshot"))?)?, handle)
-        }
-        ChangeMessage::RemoveSnapshot(spec) | ChangeMessage::RemoveMember(spec) => {
-            Change::RemoveSnapshot(parse_snapshot(spec)?)
-        }
-        ChangeMessage::Remove(v1::Removal { volume_id, directory, keep_seconds, label }) => {
-            let (volume, directory) = parse_location(VolumeLocation { volume_id, directory })?;
-            Change::Remove(volume, directory, Keeping { seconds: keep_seconds, label })
-        }
-        ChangeMessage::UndoCreate(location) => {
-            let (volume, directory) = parse_location(location)?;
-            Change::UndoCreate(volume, directory)
-        }
-    })
 }
 
 /// A connection that reports its end.

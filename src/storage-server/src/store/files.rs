@@ -18,7 +18,7 @@ use super::allocation::{self, LockedFile};
 use super::copying::{ImageLocks, unless_sharing};
 use super::differences;
 use super::reflink::{FileCopy, why_too_fragmented};
-use super::{Held, ImageCopy, Preallocator, Store, Stored, Survey, TargetIo, Usage, sharing};
+use super::{Held, ImageCopy, Placed, Preallocator, Store, Stored, Survey, TargetIo, Usage, sharing};
 use crate::config::ServerConfig;
 use crate::durable::{self, BLOCK_BYTES, at, if_there};
 use crate::file_system::{FileSystem, is_mount_point, limit_cow};
@@ -156,6 +156,10 @@ impl Store for Files {
     fn holdings(&self, images: &[&Path]) -> io::Result<Held> {
         let open = |path: &&Path| if_there(File::open(path)).map_err(at(path));
         sharing::holdings(&images.iter().map(open).collect::<io::Result<Vec<_>>>()?)
+    }
+
+    fn placed(&self, path: &Path, check: &dyn Fn() -> io::Result<()>) -> io::Result<Placed> {
+        File::open(path).and_then(|file| sharing::placed(&file, check)).map_err(at(path))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {

@@ -71,13 +71,16 @@ pub trait Store: Debug + Send + Sync {
     /// An image that is missing holds nothing. The time depends on their fragmentation.
     fn holdings(&self, images: &[&Path]) -> io::Result<Held>;
 
+    /// Where an image has its blocks. The time depends on its fragmentation. An error of `check` ends the work.
+    fn placed(&self, path: &Path, check: &dyn Fn() -> io::Result<()>) -> io::Result<Placed>;
+
     /// Removes an image, if it exists.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
     /// The same, but the space is free when this returns, which can take long. Nothing may be reading the image.
     fn erase(&self, path: &Path) -> io::Result<()>;
 
-    /// Gives an image another path, which has to be free.
+    /// Gives an image another path. An image that had that path loses it at the same moment.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Removes a directory with its images, if it exists. Does not sync.
@@ -146,6 +149,9 @@ pub trait ImageCopy: Debug + Send + Sync {
 
     fn stored(&self) -> io::Result<Stored>;
 
+    /// As [`Store::placed`].
+    fn placed(&self) -> io::Result<Placed>;
+
     /// Durable only after [`ImageCopy::persist`].
     fn grow(&self, size_bytes: u64) -> io::Result<()>;
 
@@ -160,7 +166,7 @@ pub trait Turn {
 }
 
 /// What a store has at a path.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stored {
     /// False for anything else that has the path, such as a directory.
     pub is_image: bool,
@@ -180,6 +186,14 @@ impl Stored {
     pub(crate) fn data_bytes(self) -> u64 {
         self.allocated_bytes.min(self.size_bytes)
     }
+}
+
+/// Where an image has its blocks.
+#[derive(Debug)]
+pub struct Placed {
+    pub stored: Stored,
+    /// Of the disk, in bytes and in any order. What else the image has allocated is not shared.
+    pub ranges: Vec<Range<u64>>,
 }
 
 /// How the kernel's target has to write to an image.

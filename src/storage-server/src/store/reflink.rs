@@ -17,7 +17,7 @@ use crate::caller;
 use crate::durable::{at, by_descriptor, create_unnamed, link, sync_parent};
 use crate::extents::{Extents, PIECE_EXTENTS, data_from, pieces};
 use crate::file_system::{FileSystem, extents_on_xfs};
-use crate::store::{Estimate, ImageCopy, ImageLocks, Stored, Turn, while_sharing};
+use crate::store::{Estimate, ImageCopy, ImageLocks, Placed, Stored, Turn, sharing, while_sharing};
 
 /// What one extent adds to the time of a capture, in microseconds, as measured on a busy machine. XFS skips an extent that the
 /// copy has already.
@@ -170,6 +170,10 @@ impl ImageCopy for FileCopy {
 
     fn stored(&self) -> io::Result<Stored> {
         Ok(Stored::from(&self.file.metadata()?))
+    }
+
+    fn placed(&self) -> io::Result<Placed> {
+        sharing::placed(&self.file, &|| Ok(caller::check()?))
     }
 
     fn grow(&self, size_bytes: u64) -> io::Result<()> {

@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
+use std::path::Path;
 
-use super::{Held, Stored};
-use crate::extents::{Layout, Place, Span, layout_from, spans};
+use super::{Held, Placed, Stored};
+use crate::durable::by_descriptor;
+use crate::extents::{Layout, PIECE_EXTENTS, Place, Span, layout_from, spans};
+use crate::file_system::FileSystem;
 
 /// All that `file` has allocated, less the data that `base` has at the same position and place.
 ///
@@ -30,6 +33,22 @@ fn common_bytes(one: &Layout, other: &Layout, within: &Range<u64>) -> u64 {
         same.map(|(found, _)| found.end.min(end).saturating_sub(found.start.max(start))).sum()
     };
     one.data.iter().filter(|(_, place)| *place != Place::Unknown).map(in_other).sum()
+}
+
+/// See [`super::Store::placed`]. Only XFS gets ranges: btrfs keeps a whole extent while any part of it is used.
+pub(super) fn placed(file: &File, check: &dyn Fn() -> io::Result<()>) -> io::Result<Placed> {
+    let mut ranges = Vec::new();
+    if FileSystem::of(Path::new(&by_descriptor(file)))? == FileSystem::Xfs {
+        for (number, span) in spans(file).enumerate() {
+            if number % PIECE_EXTENTS == 0 {
+                check()?;
+            }
+            if let Span { bytes, place: Place::Shifted(shift), .. } = span? {
+                ranges.push(bytes.start.wrapping_add(shift)..bytes.end.wrapping_add(shift));
+            }
+        }
+    }
+    Ok(Placed { stored: Stored::from(&file.metadata()?), ranges })
 }
 
 /// See [`super::Store::holdings`]. Copies keep their positions, so equal blocks are at the same place in each file.

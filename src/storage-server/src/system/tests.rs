@@ -85,6 +85,7 @@ fn life_of_a_volume() -> [(Change, usize, usize); 5] {
         has_legacy_name: false,
         is_preallocated: false,
         is_read_only: false,
+        requester: Default::default(),
         volume: volume.clone(),
         directory: directory.clone(),
         size: ByteSize::exactly(mebibytes << 20).unwrap(),

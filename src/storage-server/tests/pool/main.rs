@@ -147,6 +147,7 @@ fn spec(name: &str, size_bytes: u64) -> DiskSpec {
         has_legacy_name: false,
         is_preallocated: false,
         is_read_only: false,
+        requester: Default::default(),
         volume,
         directory: AppliancePath::parse("/csi").unwrap(),
         size: ByteSize::exactly(size_bytes).unwrap(),

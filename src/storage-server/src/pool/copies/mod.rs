@@ -2,11 +2,13 @@
 //! interrupted copy leaves nothing, and a snapshot or volume that exists is whole.
 //!
 //! - `snapshots`: makes, lists, reads and removes snapshots
+//! - `replacements`: gives a volume the data of a copy
 //! - `forecast`: which snapshots would be refused
 //! - `error`: who repeats a copy that has failed
 
 mod error;
 mod forecast;
+mod replacements;
 mod snapshots;
 
 use std::collections::BTreeMap;
@@ -15,10 +17,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use appliance::{BackendError, DiskSpec, ExportId, SnapshotSpec};
+use appliance::{BackendError, DiskSpec, ExportId, ImageSource, SnapshotSpec};
 use parking_lot::Mutex;
 use types::{CopySource, FsType, VolumeId};
 
+use super::census::{Census, Cost, Reading};
 use super::images::Images;
 use super::index::Index;
 use super::space::Space;
@@ -32,6 +35,7 @@ use crate::settings::Settings;
 use crate::store::{ImageCopy, Store, Turn, Usage};
 use crate::system::Hold;
 pub(super) use error::CopyError;
+pub(super) use replacements::Replacements;
 pub(super) use snapshots::Snapshots;
 
 /// The longest estimated time for which a copy may hold back an attached volume's writes. Guests commonly give up on a command
@@ -59,8 +63,10 @@ impl Purpose {
 
 #[derive(Debug)]
 pub(super) struct Prepared {
-    images: Vec<CopySource>,
+    images: Vec<ImageSource>,
     files: Files,
+    /// Of the images that the census is to count once the change is made.
+    readings: Vec<Reading>,
     taken_at_ms: u64,
     allowance: Allowance,
 }
@@ -108,15 +114,29 @@ pub(super) struct Copies {
     nvmet: Arc<Nvmet>,
     turns: Arc<Turns>,
     index: Arc<Index>,
+    census: Arc<Census>,
     space: Arc<Space>,
+    estimates: forecast::Estimates,
     /// Copies that wait for their change, by handle.
     prepared: Mutex<BTreeMap<u64, Prepared>>,
 }
 
 impl Copies {
-    pub(super) fn new(shared: &Shared, index: Arc<Index>, space: Arc<Space>) -> Self {
+    pub(super) fn new(shared: &Shared, index: Arc<Index>, census: Arc<Census>, space: Arc<Space>) -> Self {
         let Shared { config, records, store, images, nvmet, turns, .. } = shared.clone();
-        Self { config, records, store, images, nvmet, turns, index, space, prepared: Mutex::default() }
+        Self {
+            config,
+            records,
+            store,
+            images,
+            nvmet,
+            turns,
+            index,
+            census,
+            space,
+            estimates: Default::default(),
+            prepared: Mutex::default(),
+        }
     }
 
     /// Copies the images at one moment. An attached volume's writes are held back for at most `max_stall`.
@@ -126,16 +146,46 @@ impl Copies {
         purpose: Purpose,
         max_stall: Duration,
     ) -> Result<PreparedCopy, CopyError> {
+        let images = Vec::from_iter(images.iter().cloned().map(ImageSource::Live));
+        let mut prepared =
+            self.copy(&images, |files| self.check_worth_copying(&images, files, purpose), max_stall)?;
+        if matches!(purpose, Purpose::Snapshot { reserved_percent: None }) {
+            for copy in prepared.files.values() {
+                prepared.readings.push(copy.placed()?.into());
+            }
+        }
+        Ok(self.keep(prepared))
+    }
+
+    fn keep(self: &Arc<Self>, prepared: Prepared) -> PreparedCopy {
+        // Random, because a change may reach another process after a reconnect.
+        let handle = tasks::random();
+        self.prepared.lock().insert(handle, prepared);
+        PreparedCopy { copies: self.clone(), handle }
+    }
+
+    /// `admit` runs before any write is held back.
+    fn copy(
+        &self,
+        images: &[ImageSource],
+        admit: impl FnOnce(&Files) -> Result<(), BackendError>,
+        max_stall: Duration,
+    ) -> Result<Prepared, CopyError> {
         let allowance = self.allowance_for(images)?;
         let check_room = || self.check_room(allowance);
-        let files = self.begin_copies(images, purpose)?;
+        let files = self.begin_copies(images)?;
+        let sizes =
+            files.values().map(|copy| Ok(copy.source()?.size_bytes)).collect::<io::Result<Vec<_>>>()?;
+        self.config.reload();
+        admit(&files).map_err(CopyError::Naming)?;
         let mut too_slow = BTreeMap::new();
         let mut least = Duration::ZERO;
         for (volume, copy) in &files {
             let estimate = copy.prepare(max_stall, files.len() > 1, &check_room)?;
             least += estimate.least;
             // Nothing writes to a snapshot, so it can always be restored.
-            let is_live = images.iter().any(|image| image.volume == *volume && image.snapshot.is_none());
+            let is_live =
+                images.contains(&ImageSource::Live(CopySource { volume: volume.clone(), snapshot: None }));
             if is_live && let Some(reason) = estimate.too_slow {
                 too_slow.insert(volume, reason);
             }
@@ -150,20 +200,26 @@ impl Copies {
         self.capture(&files, check)?;
         let now = tasks::since_1970();
         files.values().try_for_each(|copy| copy.sync())?;
-        // Random, because a change may reach another process after a reconnect.
-        let handle = tasks::random();
+        for ((volume, copy), size_bytes) in files.iter().zip(sizes) {
+            // The trash truncates an image that it removes.
+            if copy.stored()?.size_bytes < size_bytes {
+                return Err(PoolError::Conflict(format!(
+                    "the source of {volume} was removed during the copy"
+                ))
+                .into());
+            }
+        }
         let taken_at_ms = now.as_millis().try_into().unwrap_or(u64::MAX);
-        self.prepared
-            .lock()
-            .insert(handle, Prepared { images: images.to_vec(), files, taken_at_ms, allowance });
-        Ok(PreparedCopy { copies: self.clone(), handle })
+        Ok(Prepared { images: images.to_vec(), files, readings: Vec::new(), taken_at_ms, allowance })
     }
 
-    fn allowance_for(&self, images: &[CopySource]) -> Result<Allowance> {
-        let is_reserved = images.iter().all(|CopySource { volume, snapshot }| {
-            snapshot
-                .as_ref()
-                .is_some_and(|id| self.images.intact_member(id, volume).is_ok_and(|it| !it.is_expendable))
+    fn allowance_for(&self, images: &[ImageSource]) -> Result<Allowance> {
+        let is_reserved = images.iter().all(|image| match image {
+            ImageSource::Live(CopySource { volume, snapshot: Some(id) }) => {
+                self.images.intact_member(id, volume).is_ok_and(|member| !member.is_expendable)
+            }
+            ImageSource::Live(_) => false,
+            ImageSource::Entry(_) => true,
         });
         let usage = self.space.usage()?;
         Ok(Allowance { writable_bytes: if is_reserved { None } else { Some(usage.writable_bytes) } })
@@ -178,34 +234,51 @@ impl Copies {
         Ok(())
     }
 
-    fn begin_copies(&self, images: &[CopySource], purpose: Purpose) -> Result<Files, CopyError> {
+    fn begin_copies(&self, images: &[ImageSource]) -> Result<Files, CopyError> {
         self.index.complete().map_err(CopyError::Other)?;
-        let scope =
-            images.iter().fold(Scope::NOTHING, |scope, CopySource { volume, snapshot }| match snapshot {
-                Some(snapshot) => scope.with(snapshot),
-                None => scope.with(volume),
-            });
-        let turn = self.turns.take(scope).map_err(CopyError::Other)?;
+        let scope = images.iter().fold(Scope::NOTHING, |scope, image| match image {
+            ImageSource::Live(CopySource { snapshot: Some(snapshot), .. }) => scope.with(snapshot),
+            ImageSource::Live(CopySource { volume, .. }) | ImageSource::Entry(volume) => scope.with(volume),
+        });
+        let _turn = self.turns.take(scope).map_err(CopyError::Other)?;
         let mut files = BTreeMap::new();
-        let mut data_bytes = 0;
         for image in images {
-            let source = self.images.path_of(image)?;
-            let copy = self.store.begin_copy(&source)?;
-            data_bytes += copy.source()?.data_bytes();
-            files.insert(image.volume.clone(), copy);
-        }
-        drop(turn);
-        self.config.reload();
-        // The change decides. This only spares the source a pause at each retry while the pool is full.
-        let account = self.space.account()?;
-        let admitted = match purpose {
-            Purpose::Volume { bytes } => account.check(bytes),
-            Purpose::Snapshot { reserved_percent } => {
-                account.admit_snapshot(&[data_bytes], reserved_percent).map(drop)
+            if let ImageSource::Live(CopySource { volume, snapshot: None }) = image
+                && let Some(record) = self.records.volume(volume)?
+            {
+                self.images.check_not_being_replaced(&record)?;
             }
-        };
-        admitted.map_err(CopyError::Naming)?;
+            let (ImageSource::Live(CopySource { volume, .. }) | ImageSource::Entry(volume)) = image;
+            files.insert(volume.clone(), self.store.begin_copy(&self.images.path_of_source(image)?)?);
+        }
         Ok(files)
+    }
+
+    /// The change decides. This only spares the source a pause at each retry while the pool is full.
+    fn check_worth_copying(
+        &self,
+        images: &[ImageSource],
+        files: &Files,
+        purpose: Purpose,
+    ) -> Result<(), BackendError> {
+        let data_bytes =
+            files.values().map(|copy| Ok(copy.source()?.data_bytes())).sum::<io::Result<u64>>()?;
+        match purpose {
+            Purpose::Volume { bytes } => self.space.check(|| Cost::of(bytes)),
+            Purpose::Snapshot { reserved_percent: Some(percent) } => {
+                self.space.account()?.admit_expendable(&[data_bytes], percent).map(drop)
+            }
+            Purpose::Snapshot { reserved_percent: None }
+                if data_bytes <= self.space.account()?.free_bytes() =>
+            {
+                Ok(())
+            }
+            Purpose::Snapshot { reserved_percent: None } => {
+                let read = |image| Ok(self.census.read(&self.images.path_of_source(image)?)?.into_copied());
+                let readings = images.iter().map(read).collect::<Result<Vec<_>>>()?;
+                self.space.check(|| self.census.cost(&readings))
+            }
+        }
     }
 
     fn check_detached(&self, volume: &VolumeId, why: &str, max_stall: Duration) -> Result<()> {
@@ -272,7 +345,9 @@ impl Copies {
     }
 
     fn files_needed_by<'a>(&self, change: &'a Change) -> Vec<(&'a VolumeId, PathBuf)> {
-        if let Change::RemoveSnapshot(SnapshotSpec { id, volumes, .. }) = change {
+        if let Change::RemoveSnapshot(SnapshotSpec { id, volumes, .. })
+        | Change::DiscardSnapshot(SnapshotSpec { id, volumes, .. }, _) = change
+        {
             return volumes
                 .iter()
                 .map(|volume| (volume, self.records.snapshot_file(&id.whole(), volume)))
@@ -281,6 +356,7 @@ impl Copies {
         let (Change::Export(DiskSpec { volume, .. })
         | Change::Resize(DiskSpec { volume, .. })
         | Change::Attach(DiskSpec { volume, .. }, _)
+        | Change::FinishReplacement(DiskSpec { volume, .. }, _)
         | Change::Remove(volume, ..)
         | Change::UndoCreate(volume, _)
         | Change::EndExport(ExportId { volume, .. })
@@ -317,7 +393,9 @@ impl Copies {
     /// `None` unless the copy is of a snapshot. Fails if that was given up since: its blocks must not come back unreserved.
     pub(super) fn origin_of(&self, handle: Option<u64>) -> Result<Option<Origin>> {
         let image = handle.and_then(|handle| self.prepared.lock().get(&handle)?.images.first().cloned());
-        let Some(CopySource { volume, snapshot: Some(id) }) = image else { return Ok(None) };
+        let Some(ImageSource::Live(CopySource { volume, snapshot: Some(id) })) = image else {
+            return Ok(None);
+        };
         self.images.intact_member(&id, &volume).map(Some)
     }
 

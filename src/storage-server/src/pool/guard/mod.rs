@@ -225,7 +225,7 @@ impl Expendables {
             if member.is_given_up {
                 lost.extend(Expendable::of(&origin));
             }
-            if member.has_image {
+            if member.image.is_some() {
                 add(origin.clone(), self.records.snapshot_file(&origin.snapshot, &origin.volume));
             }
         }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-use super::entries::Entries;
+use super::entries::{Entries, Member};
 use super::reading::Read;
 use super::{Index, Place, SnapshotEntry, Trashed, VolumeEntry};
 use crate::pool::turns::Key;
@@ -76,7 +76,7 @@ fn facts_of(read: &Read) -> String {
     match read {
         Read::Volume(_, entry) => volume_facts(entry),
         Read::Snapshot(_, entry) => snapshot_facts(entry.as_ref()),
-        Read::Trash(_, entry) => trash_facts(entry.as_ref()),
+        Read::Trash(_, entry) => trash_facts(entry.as_deref()),
     }
 }
 
@@ -99,17 +99,25 @@ fn volume_facts(entry: &VolumeEntry) -> String {
     // The restore of a copied pool stores new inodes, and nothing takes those from the index.
     let exports =
         Vec::from_iter(entry.exports.iter().map(|(export, _)| ExportRecord { inode: 0, ..export.clone() }));
-    format!("{:?}", (recorded, &entry.damage, exports, &entry.damaged_exports, entry.base_bytes.is_some()))
+    format!("{:?}", (recorded, &entry.damage, exports, &entry.damaged_exports, entry.base.is_some()))
 }
 
 fn snapshot_facts(entry: Option<&SnapshotEntry>) -> String {
-    format!("{entry:?}")
+    let facts = entry.map(|entry| {
+        let members = Vec::from_iter(entry.members.iter().map(|member| {
+            let Member { volume, size, data_bytes, is_given_up, image, problem } = member;
+            (volume, size, data_bytes, is_given_up, image.map(|image| image.id), problem)
+        }));
+        (entry.taken_at_ms, entry.reserved_percent, members, &entry.damage, entry.unlisted_bytes)
+    });
+    format!("{facts:?}")
 }
 
 fn trash_facts(entry: Option<&Trashed>) -> String {
     let place = |entry: &Trashed| match &entry.place {
         Place::Trash(image) => format!("in the trash, with {} bytes", image.size_bytes),
-        Place::Volume(_) => "undeleted".to_owned(),
+        Place::Prepared { .. } => "prepared".to_owned(),
+        Place::Back(_) => "undeleted".to_owned(),
         Place::Nowhere => "without an image".to_owned(),
         Place::Unknown(error) => error.clone(),
     };

@@ -25,8 +25,8 @@ pub(crate) struct VolumeEntry {
     /// Each with whether the kernel offers it.
     pub(crate) exports: Vec<(ExportRecord, bool)>,
     pub(crate) damaged_exports: Vec<(Generation, String)>,
-    /// The data of a restore's own base.
-    pub(crate) base_bytes: Option<u64>,
+    /// A restore's own base.
+    pub(crate) base: Option<Stored>,
 }
 
 #[derive(Debug)]
@@ -58,7 +58,7 @@ pub(crate) struct Member {
     /// `None` if the member was deleted.
     pub(crate) data_bytes: Option<u64>,
     pub(crate) is_given_up: bool,
-    pub(crate) has_image: bool,
+    pub(crate) image: Option<Stored>,
     /// Why it cannot be restored.
     pub(crate) problem: Option<String>,
 }
@@ -79,7 +79,7 @@ impl Recorded {
 
 impl VolumeEntry {
     pub(crate) fn is_empty(&self) -> bool {
-        self.recorded.is_none() && self.base_bytes.is_none() && self.exports.is_empty() && !self.has_problem()
+        self.recorded.is_none() && self.base.is_none() && self.exports.is_empty() && !self.has_problem()
     }
 
     pub(crate) fn has_problem(&self) -> bool {
@@ -110,15 +110,28 @@ impl VolumeEntry {
             sums.written_bytes += u128::from(if is_inside { image.allocated_bytes } else { 0 });
         }
         sums.unfinished_bytes = self.recorded.as_ref().map_or(0, Recorded::unfinished_bytes).into();
-        let reserved_bytes = self.origin().map_or(0, |origin| origin.reserved_bytes);
-        sums.snapshot_bytes = self.base_bytes.unwrap_or(0).saturating_sub(reserved_bytes).into();
+        sums.frozen_bytes = self.base.map_or(0, |base| base.allocated_bytes).into();
         sums
     }
 
     /// A restore keeps the reservation of its snapshot.
-    fn reservation(&self) -> Option<Origin> {
-        if self.image().is_some() || self.base_bytes.is_some() { self.origin().cloned() } else { None }
+    fn reservation(&self) -> Option<Reservation> {
+        let is_kept = self.image().is_some() || self.base.is_some();
+        is_kept.then_some(Reservation { origin: self.origin()?.clone(), is_in_census: self.base.is_some() })
     }
+}
+
+/// What a snapshot's member and its restores have set aside together. It counts unless the census has an image for it.
+struct Reservation {
+    origin: Origin,
+    is_in_census: bool,
+}
+
+/// The numbers of a reservation's holders.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Holders {
+    all: u32,
+    in_census: u32,
 }
 
 impl SnapshotEntry {
@@ -141,8 +154,19 @@ impl SnapshotEntry {
         self.damage.is_some() || self.problems().next().is_some()
     }
 
-    fn reservations(&self, id: &SnapshotId) -> Vec<Origin> {
-        self.origins(id).filter(|(_, member)| !member.is_given_up).map(|(origin, _)| origin).collect()
+    /// The images of the members, unless only a share of them is reserved.
+    pub(crate) fn counted_images(&self) -> impl Iterator<Item = (&VolumeId, Stored)> {
+        let members = self.reserved_percent.is_none().then_some(&self.members).into_iter().flatten();
+        members.filter_map(|member| Some((&member.volume, member.image?)))
+    }
+
+    fn reservations(&self, id: &SnapshotId) -> Vec<Reservation> {
+        let kept = self.origins(id).filter(|(_, member)| !member.is_given_up);
+        let reservation = |(origin, member): (Origin, &Member)| {
+            let is_in_census = !origin.is_expendable && member.image.is_some();
+            Reservation { origin, is_in_census }
+        };
+        kept.map(reservation).collect()
     }
 }
 
@@ -155,10 +179,13 @@ pub(crate) struct Sums {
     pub(crate) written_bytes: u128,
     /// What their preallocations had yet to write then.
     pub(crate) unfinished_bytes: u128,
-    /// What is set aside for snapshots.
-    pub(crate) snapshot_bytes: u128,
+    /// What is set aside for snapshots beside the [census](crate::pool::census): shares, and the room for missing images.
+    pub(crate) reserved_bytes: u128,
+    /// What the images in the census occupy, each with the blocks that it shares.
+    pub(crate) frozen_bytes: u128,
+    /// The numbers of the trash's entries with data, and of those that were removed early.
     pub(crate) trash_volumes: u128,
-    pub(crate) trash_bytes: u128,
+    pub(crate) trash_removals: u128,
 }
 
 /// What the last round of the patrol has found beside volumes and snapshots.
@@ -175,8 +202,9 @@ pub(crate) struct Entries {
     snapshots: BTreeMap<SnapshotId, Arc<SnapshotEntry>>,
     trash: BTreeMap<VolumeId, Arc<Trashed>>,
     sums: Sums,
-    /// A snapshot's member and its restores share one reservation. With their number.
-    reservations: BTreeMap<Origin, u32>,
+    reservations: BTreeMap<Origin, Holders>,
+    /// The objects whose images the census has yet to take over.
+    changed: BTreeSet<Key>,
     /// The volumes that are exported to each host. Under `None`, those with a damaged export.
     exported: Groups<Option<Nqn>>,
     /// The read-only restores of each snapshot.
@@ -233,8 +261,12 @@ impl Entries {
     }
 
     pub(super) fn set_volume(&mut self, volume: &VolumeId, entry: VolumeEntry) {
-        if let Some(old) = self.volumes.remove(volume) {
-            self.count_volume(volume, &old, false);
+        let old = self.volumes.remove(volume);
+        if let Some(old) = &old {
+            self.count_volume(volume, old, false);
+        }
+        if old.and_then(|old| old.base) != entry.base {
+            self.changed.insert(volume.into());
         }
         if !entry.is_empty() {
             self.count_volume(volume, &entry, true);
@@ -243,8 +275,14 @@ impl Entries {
     }
 
     pub(super) fn set_snapshot(&mut self, id: &SnapshotId, entry: Option<SnapshotEntry>) {
-        if let Some(old) = self.snapshots.remove(id) {
-            self.count_snapshot(id, &old, false);
+        let old = self.snapshots.remove(id);
+        if let Some(old) = &old {
+            self.count_snapshot(id, old, false);
+        }
+        let [before, after] =
+            [old.as_deref(), entry.as_ref()].map(|it| it.into_iter().flat_map(SnapshotEntry::counted_images));
+        if before.ne(after) {
+            self.changed.insert(Key::Snapshot(id.clone()));
         }
         if let Some(entry) = entry {
             self.count_snapshot(id, &entry, true);
@@ -253,8 +291,12 @@ impl Entries {
     }
 
     pub(super) fn set_trashed(&mut self, id: &VolumeId, entry: Option<Trashed>) {
-        if let Some(old) = self.trash.remove(id) {
-            self.count_trashed(&old, false);
+        let old = self.trash.remove(id);
+        if let Some(old) = &old {
+            self.count_trashed(old, false);
+        }
+        if old.as_ref().map(|old| &old.place) != entry.as_ref().map(|entry| &entry.place) {
+            self.changed.insert(Key::Trash(id.clone()));
         }
         if let Some(entry) = entry {
             self.count_trashed(&entry, true);
@@ -262,9 +304,14 @@ impl Entries {
         }
     }
 
+    /// For the census.
+    pub(crate) fn take_changed(&mut self) -> BTreeSet<Key> {
+        std::mem::take(&mut self.changed)
+    }
+
     fn count_volume(&mut self, volume: &VolumeId, entry: &VolumeEntry, is_added: bool) {
         self.count(entry.sums(), is_added);
-        entry.reservation().into_iter().for_each(|origin| self.count_reservation(origin, is_added));
+        entry.reservation().into_iter().for_each(|one| self.count_reservation(one, is_added));
         let hosts = entry.exports.iter().map(|(export, _)| Some(export.host.clone()));
         for host in hosts.chain(entry.damaged_exports.first().map(|_| None)) {
             self.exported.set(host, volume, is_added);
@@ -275,8 +322,12 @@ impl Entries {
     }
 
     fn count_snapshot(&mut self, id: &SnapshotId, entry: &SnapshotEntry, is_added: bool) {
-        self.count(Sums { snapshot_bytes: entry.unlisted_bytes.into(), ..Sums::default() }, is_added);
-        entry.reservations(id).into_iter().for_each(|origin| self.count_reservation(origin, is_added));
+        let frozen_bytes = entry.counted_images().map(|(_, image)| u128::from(image.allocated_bytes)).sum();
+        self.count(
+            Sums { reserved_bytes: entry.unlisted_bytes.into(), frozen_bytes, ..Sums::default() },
+            is_added,
+        );
+        entry.reservations(id).into_iter().for_each(|one| self.count_reservation(one, is_added));
         if is_added && entry.reserved_percent.is_some() {
             self.expendables.insert(id.clone());
         } else {
@@ -285,17 +336,29 @@ impl Entries {
     }
 
     fn count_trashed(&mut self, entry: &Trashed, is_added: bool) {
-        let trash_volumes = entry.kept().is_some().into();
-        self.count(Sums { trash_volumes, trash_bytes: entry.bytes().into(), ..Sums::default() }, is_added);
+        let sums = Sums {
+            frozen_bytes: entry.bytes().into(),
+            trash_volumes: entry.kept().is_some().into(),
+            trash_removals: entry.removal().is_some().into(),
+            ..Sums::default()
+        };
+        self.count(sums, is_added);
     }
 
-    fn count_reservation(&mut self, origin: Origin, is_added: bool) {
-        let before = self.reservations.remove(&origin).unwrap_or(0);
-        let after = if is_added { before + 1 } else { before - 1 };
-        if before == 0 || after == 0 {
-            self.count(Sums { snapshot_bytes: origin.reserved_bytes.into(), ..Sums::default() }, is_added);
+    fn count_reservation(&mut self, Reservation { origin, is_in_census }: Reservation, is_added: bool) {
+        let before = self.reservations.remove(&origin).unwrap_or_default();
+        let apply = |count: u32, part: u32| if is_added { count + part } else { count - part };
+        let after =
+            Holders { all: apply(before.all, 1), in_census: apply(before.in_census, is_in_census.into()) };
+        for (holders, is_added) in [(before, false), (after, true)] {
+            if holders.all > 0 && holders.in_census == 0 {
+                self.count(
+                    Sums { reserved_bytes: origin.reserved_bytes.into(), ..Sums::default() },
+                    is_added,
+                );
+            }
         }
-        if after > 0 {
+        if after.all > 0 {
             self.reservations.insert(origin, after);
         }
     }
@@ -306,9 +369,10 @@ impl Entries {
             volume_bytes: apply(self.sums.volume_bytes, part.volume_bytes),
             written_bytes: apply(self.sums.written_bytes, part.written_bytes),
             unfinished_bytes: apply(self.sums.unfinished_bytes, part.unfinished_bytes),
-            snapshot_bytes: apply(self.sums.snapshot_bytes, part.snapshot_bytes),
+            reserved_bytes: apply(self.sums.reserved_bytes, part.reserved_bytes),
+            frozen_bytes: apply(self.sums.frozen_bytes, part.frozen_bytes),
             trash_volumes: apply(self.sums.trash_volumes, part.trash_volumes),
-            trash_bytes: apply(self.sums.trash_bytes, part.trash_bytes),
+            trash_removals: apply(self.sums.trash_removals, part.trash_removals),
         };
     }
 
@@ -346,7 +410,7 @@ impl Entries {
         self.volumes.iter().map(|(volume, entry)| (volume.clone(), entry.clone())).collect()
     }
 
-    pub(super) fn snapshot(&self, id: &SnapshotId) -> Option<Arc<SnapshotEntry>> {
+    pub(crate) fn snapshot(&self, id: &SnapshotId) -> Option<Arc<SnapshotEntry>> {
         self.snapshots.get(id).cloned()
     }
 
@@ -398,12 +462,21 @@ impl Entries {
         self.restores.0.values().flatten().filter_map(|volume| self.volume(volume)).collect()
     }
 
+    /// Whether a member of a snapshot has a read-only restore.
+    pub(crate) fn is_restored(&self, member: &Origin) -> bool {
+        self.reservations.get(member).is_some_and(|holders| holders.all > 1)
+    }
+
     pub(crate) fn has_restores(&self) -> bool {
         !self.restores.0.is_empty()
     }
 
+    pub(crate) fn has_expendable_snapshots(&self) -> bool {
+        !self.expendables.is_empty()
+    }
+
     /// Whether there is a snapshot with a share, or a restore that may have outlived one.
     pub(crate) fn may_have_expendables(&self) -> bool {
-        !self.expendables.is_empty() || self.has_restores()
+        self.has_expendable_snapshots() || self.has_restores()
     }
 }

@@ -32,8 +32,7 @@ use crate::nvmet::Nvmet;
 use crate::records::{Records, VolumeRecord};
 use crate::settings::Settings;
 use crate::store::Store;
-use entries::Entries;
-pub(super) use entries::{Recorded, SnapshotEntry, Surroundings, VolumeEntry};
+pub(super) use entries::{Entries, Recorded, SnapshotEntry, Sums, Surroundings, VolumeEntry};
 pub(super) use measurements::Measured;
 pub(super) use trashed::{Place, Sighting, Trashed};
 
@@ -247,8 +246,7 @@ impl Index {
         }
         // What guests have written during the round may be in neither figure, so the earlier one counts too.
         let writable_bytes = self.store.usage()?.writable_bytes.max(round.writable_bytes);
-        let found_bytes =
-            writable_bytes.saturating_add(self.written_in_all()).saturating_add(self.trash_bytes());
+        let found_bytes = writable_bytes.saturating_add(self.written_in_all());
         self.records.check_format()?;
         self.entries().verify(round.doubts, Surroundings { others: survey.others, found_bytes });
         Ok(())
@@ -335,14 +333,11 @@ impl Index {
         }
     }
 
-    pub(super) fn trash_bytes(&self) -> u64 {
-        narrow(self.entries().sums().trash_bytes)
-    }
-
-    /// What the index has as written, with the reservations of snapshots.
+    /// What the index has as written or reserved. A shared block counts for each of its images.
     pub(super) fn written_in_all(&self) -> u64 {
         let sums = self.entries().sums();
-        narrow(sums.written_bytes + sums.snapshot_bytes).saturating_add(self.written_by_restores())
+        narrow(sums.written_bytes + sums.reserved_bytes + sums.frozen_bytes)
+            .saturating_add(self.written_by_restores())
     }
 
     /// The turn for a snapshot's end.

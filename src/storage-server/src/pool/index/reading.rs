@@ -3,19 +3,20 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use appliance::snapshot_of_entry;
 use types::{SnapshotId, VolumeId};
 
 use super::entries::{Entries, Member};
 use super::{Index, Place, Recorded, Sighting, SnapshotEntry, Trashed, VolumeEntry};
 use crate::error::{PoolError, Result};
 use crate::pool::turns::Key;
-use crate::records::{SnapshotRecord, TrashRecord, VolumeRecord};
+use crate::records::{Kind, SnapshotRecord, TrashRecord, VolumeRecord};
 use crate::store::Stored;
 
 pub(super) enum Read {
     Volume(VolumeId, Box<VolumeEntry>),
     Snapshot(SnapshotId, Option<SnapshotEntry>),
-    Trash(VolumeId, Option<Trashed>),
+    Trash(VolumeId, Option<Box<Trashed>>),
 }
 
 impl Read {
@@ -23,7 +24,7 @@ impl Read {
         match self {
             Self::Volume(volume, entry) => entries.set_volume(&volume, *entry),
             Self::Snapshot(id, entry) => entries.set_snapshot(&id, entry),
-            Self::Trash(id, entry) => entries.set_trashed(&id, entry),
+            Self::Trash(id, entry) => entries.set_trashed(&id, entry.map(|entry| *entry)),
         }
     }
 }
@@ -34,7 +35,7 @@ impl Index {
         Ok(match key {
             Key::Volume(volume) => Read::Volume(volume.clone(), Box::new(self.read_volume(volume, image)?)),
             Key::Snapshot(id) => Read::Snapshot(id.clone(), self.read_snapshot(id)?),
-            Key::Trash(id) => Read::Trash(id.clone(), self.read_trashed(id)?),
+            Key::Trash(id) => Read::Trash(id.clone(), self.read_trashed(id)?.map(Box::new)),
         })
     }
 
@@ -57,8 +58,7 @@ impl Index {
             Err(error) => entry.damage = entry.damage.or(Some(error.to_string())),
         }
         if entry.recorded.is_none() || entry.origin().is_some() {
-            entry.base_bytes =
-                self.store.find(&self.records.base_file(volume)).ok().flatten().map(Stored::data_bytes);
+            entry.base = self.store.find(&self.records.base_file(volume)).ok().flatten();
         }
         Ok(entry)
     }
@@ -111,14 +111,16 @@ impl Index {
     fn read_members(&self, record: &SnapshotRecord) -> SnapshotEntry {
         let member = |(volume, size): (&VolumeId, _)| {
             let origin = record.member(volume);
-            let problem = origin.as_ref().and_then(|origin| self.images.check_member(record, origin).err());
-            let is_sound = origin.is_some() && problem.is_none();
+            let checked = origin.as_ref().map(|origin| self.images.check_member(record, origin)).transpose();
+            let image = checked.as_ref().ok().copied().flatten();
+            let problem = checked.err();
             Member {
                 volume: volume.clone(),
                 size,
                 data_bytes: record.data_bytes.get(volume).copied(),
                 is_given_up: matches!(problem, Some(PoolError::GivenUp(_))),
-                has_image: is_sound || self.images.has(&self.records.snapshot_file(&record.id, volume)),
+                image: image
+                    .or_else(|| self.store.find(&self.records.snapshot_file(&record.id, volume)).ok()?),
                 problem: problem.map(|problem| problem.to_string()),
             }
         };
@@ -132,7 +134,8 @@ impl Index {
 
     /// Fails only if the process is the cause.
     pub(crate) fn read_trashed(&self, id: &VolumeId) -> Result<Option<Trashed>> {
-        let record = self.records.trashed(id)?;
+        // The details may be large, and only a request about one entry needs them.
+        let record = self.records.trashed(id)?.map(|record| TrashRecord { details: String::new(), ..record });
         let place = match self.find_place(id, record.as_ref()) {
             Ok(Place::Nowhere) if record.is_none() => return Ok(None),
             Ok(place) => place,
@@ -142,16 +145,27 @@ impl Index {
                 Place::Unknown(format!("cannot read {id} in the trash: {error}; see the kernel's log"))
             }
         };
-        let known = self.entries().trashed(id).map(|known| known.first_seen);
+        // The time of replaced data begins when the replacement is finished.
+        let known =
+            self.entries().trashed(id).filter(|known| !known.is_prepared()).map(|known| known.first_seen);
         Ok(Some(Trashed { record, place, first_seen: known.unwrap_or_else(Sighting::now) }))
     }
 
     fn find_place(&self, id: &VolumeId, record: Option<&TrashRecord>) -> Result<Place> {
         let image = |path: &Path| self.store.find(path).map(|found| found.filter(|found| found.is_image));
+        if let Some(copy) = image(&self.records.replacement_file(id))? {
+            let volume =
+                record.map(|record| image(&self.store.device_path(&record.directory, &record.volume)));
+            return Ok(Place::Prepared { copy, present: volume.transpose()?.flatten() });
+        }
         if let Some(image) = image(&self.records.trash_file(id))? {
             return Ok(Place::Trash(image));
         }
         let Some(record) = record else { return Ok(Place::Nowhere) };
-        Ok(image(&self.store.device_path(&record.directory, id))?.map_or(Place::Nowhere, Place::Volume))
+        let back = match record.kind {
+            Kind::Snapshot { .. } => self.records.snapshot_file(&snapshot_of_entry(id), &record.volume),
+            Kind::Volume | Kind::Replaced { .. } => self.store.device_path(&record.directory, id),
+        };
+        Ok(image(&back)?.map_or(Place::Nowhere, Place::Back))
     }
 }

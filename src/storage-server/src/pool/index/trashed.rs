@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use appliance::{DEFAULT_TRASH_SECONDS, TrashEntry};
+use appliance::{DEFAULT_TRASH_SECONDS, EarlyRemoval, EntryKind, TrashEntry};
 use tokio::time::Instant;
 use types::VolumeId;
 
-use crate::records::TrashRecord;
+use crate::records::{Kind, Removal, TrashRecord};
 use crate::store::Stored;
 
 /// After a boot, the time of day may be wrong for this long.
@@ -22,12 +22,17 @@ pub(crate) struct Trashed {
 }
 
 /// Where an entry's image is.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Place {
     Trash(Stored),
+    /// A replacement is prepared: its volume still has the `present` image, and is to get the `copy`.
+    Prepared {
+        copy: Stored,
+        present: Option<Stored>,
+    },
     /// It was undeleted.
-    Volume(Stored),
-    /// It is about to arrive, or a change was interrupted.
+    Back(Stored),
+    /// It was removed early, is about to arrive, or a change was interrupted.
     Nowhere,
     /// The file system fails to tell, with this error.
     Unknown(String),
@@ -60,6 +65,35 @@ impl Trashed {
         self.kept().map_or(0, |image| image.allocated_bytes)
     }
 
+    pub(crate) fn is_prepared(&self) -> bool {
+        matches!(self.place, Place::Prepared { .. })
+    }
+
+    pub(crate) fn removal(&self) -> Option<&Removal> {
+        if self.place == Place::Nowhere { self.record.as_ref()?.removal.as_ref() } else { None }
+    }
+
+    /// Empty if it is unknown.
+    pub(crate) fn tenant(&self) -> &str {
+        self.record.as_ref().map_or("", |record| &record.tenant)
+    }
+
+    /// Whether it existed for less time than the trash holds it. Many of those are churn.
+    pub(crate) fn was_short_lived(&self, hold: Duration) -> bool {
+        let created_at =
+            self.record.as_ref().and_then(|record| record.created_at_ms).map(Duration::from_millis);
+        created_at.is_some_and(|at| self.deleted_at().saturating_sub(at) < hold)
+    }
+
+    /// For messages: its ID, with its claim if the label tells that.
+    pub(crate) fn name(&self, id: &VolumeId) -> String {
+        let claim = || {
+            let label: serde_json::Value = serde_json::from_str(&self.record.as_ref()?.label).ok()?;
+            Some(format!("{}/{}", label["claim"]["namespace"].as_str()?, label["claim"]["name"].as_str()?))
+        };
+        claim().map_or_else(|| id.to_string(), |claim| format!("{id} ({claim})"))
+    }
+
     /// Since 1970.
     pub(crate) fn deleted_at(&self) -> Duration {
         self.record
@@ -67,34 +101,68 @@ impl Trashed {
             .map_or(self.first_seen.since_1970, |record| Duration::from_millis(record.deleted_at_ms))
     }
 
-    /// A jump of the time of day ends no entry, and none stays for longer than its whole time since it was first seen.
+    /// `None` if it does not expire.
     pub(crate) fn left(&self, now: Sighting) -> Option<Duration> {
+        let expires = !matches!(self.place, Place::Back(_) | Place::Prepared { .. });
+        expires.then(|| self.left_of(self.whole_time(), now))
+    }
+
+    /// How long it still holds its room. `hold` is the server's setting.
+    pub(crate) fn held_for(&self, hold: Duration, now: Sighting) -> Duration {
+        match self.place {
+            Place::Trash(_) => self.left_of(hold.min(self.whole_time()), now),
+            Place::Prepared { .. } => self.whole_time(),
+            Place::Back(_) | Place::Nowhere | Place::Unknown(_) => Duration::ZERO,
+        }
+    }
+
+    fn whole_time(&self) -> Duration {
         let seconds = self.record.as_ref().map_or(DEFAULT_TRASH_SECONDS, |record| record.keep_seconds);
         let seconds = if planted::is(planted::Bug::TrashEndsEarly) { seconds / 10 } else { seconds };
-        let whole = Duration::from_secs(seconds.into());
+        Duration::from_secs(seconds.into())
+    }
+
+    /// Of a time that began with the deletion. A jump of the time of day does not end it, and it never lasts longer than `whole`
+    /// since the entry was first seen.
+    fn left_of(&self, whole: Duration, now: Sighting) -> Duration {
         let seen_for = now.at - self.first_seen.at;
         let left_at = |moment: Sighting| (self.deleted_at() + whole).saturating_sub(moment.since_1970);
         let counted_down = left_at(self.first_seen).max(CLOCK_SETTLES).saturating_sub(seen_for);
-        let left = left_at(now).max(counted_down).min(whole.saturating_sub(seen_for));
-        (!matches!(self.place, Place::Volume(_))).then_some(left)
+        left_at(now).max(counted_down).min(whole.saturating_sub(seen_for))
     }
 
-    pub(crate) fn describe(&self, id: VolumeId) -> Option<TrashEntry> {
+    /// Without what only the census and the files know.
+    pub(crate) fn describe(&self, id: VolumeId, hold: Duration) -> Option<TrashEntry> {
         let (size_bytes, data_bytes) = match self.place {
-            Place::Trash(image) | Place::Volume(image) => (image.size_bytes, image.data_bytes()),
-            Place::Unknown(_) => (0, 0),
-            Place::Nowhere => return None,
+            Place::Trash(image) | Place::Back(image) | Place::Prepared { present: Some(image), .. } => {
+                (image.size_bytes, image.data_bytes())
+            }
+            Place::Prepared { present: None, .. } | Place::Unknown(_) => (0, 0),
+            Place::Nowhere => self.removal().map(|removal| (removal.size_bytes, removal.data_bytes))?,
         };
-        let (former, label) =
-            self.record.clone().map(|record| ((record.volume, record.directory), record.label)).unzip();
+        let record = self.record.as_ref();
+        let kind = match record.map(|record| record.kind.clone()).unwrap_or_default() {
+            _ if self.is_prepared() => EntryKind::Replacing,
+            Kind::Volume => EntryKind::Volume,
+            Kind::Snapshot { id, taken_at_ms } => EntryKind::Snapshot { id, taken_at_ms },
+            Kind::Replaced { .. } => EntryKind::Replaced,
+        };
+        let now = Sighting::now();
         Some(TrashEntry {
             id,
-            former,
+            kind,
+            former: record.map(|record| (record.volume.clone(), record.directory.clone())),
             size_bytes,
             data_bytes,
+            frees_bytes: None,
             deleted_at_ms: self.deleted_at().as_millis() as u64,
-            left: self.left(Sighting::now()),
-            label: label.unwrap_or_default(),
+            left: if self.is_prepared() { Some(self.whole_time()) } else { self.left(now) },
+            held_for: self.held_for(hold, now),
+            early_removal: self
+                .removal()
+                .map(|it| EarlyRemoval { at_ms: it.at_ms, reason: it.reason.clone() }),
+            label: record.map(|record| record.label.clone()).unwrap_or_default(),
+            details: String::new(),
         })
     }
 }
@@ -127,6 +195,11 @@ mod tests {
                 deleted_at_ms: 60_000_000,
                 keep_seconds: 6_000,
                 label: String::new(),
+                kind: Kind::Volume,
+                details: String::new(),
+                tenant: String::new(),
+                created_at_ms: None,
+                removal: None,
             });
             let entry = Trashed { record, place: Place::Nowhere, first_seen: moment(0, first_clock) };
             assert_eq!(entry.left(moment(passed, clock)), Some(minutes(left)), "{case}");

@@ -1,14 +1,23 @@
-//! The pool's space. Files are sparse, so free space is what is not promised to a volume or a snapshot yet. It is computed from
-//! the sums in the [index](super::index). Where the [trash](super::trash) is in the way, it is asked to make room.
+//! The pool's space. Files are sparse, so free space is what is not promised yet: to each volume its size, and to snapshots and the
+//! trash the blocks that the [census](super::census) has counted. So each volume can be rewritten whole, whatever it shares.
+//!
+//! When room is short, a guest's write comes first, then the trash, and then a request, which can wait.
+//!
+//! - `account`: the figures at one moment
+//! - `admission`: whether a request fits, and what gives way to it
+//! - `relief`: what gives way to the guests' writes
 
 mod account;
+mod admission;
+mod relief;
 
 use std::sync::{Arc, Once};
 
 use super::Shared;
+use super::census::Census;
 use super::images::Images;
 use super::index::{Index, Surroundings};
-use super::trash::Trash;
+use super::trash::{Reach, Trash};
 use super::usage::{narrow, size};
 use crate::caller;
 use crate::error::{PoolError, Result};
@@ -24,15 +33,16 @@ pub(crate) struct Space {
     store: Arc<dyn Store>,
     images: Images,
     index: Arc<Index>,
+    census: Arc<Census>,
     trash: Arc<Trash>,
     /// Done when this process has looked at the files that were attached before it started.
     provided: Once,
 }
 
 impl Space {
-    pub(super) fn new(shared: &Shared, index: Arc<Index>, trash: Arc<Trash>) -> Self {
+    pub(super) fn new(shared: &Shared, index: Arc<Index>, census: Arc<Census>, trash: Arc<Trash>) -> Self {
         let Shared { config, records, store, images, .. } = shared.clone();
-        Self { config, records, store, images, index, trash, provided: Once::new() }
+        Self { config, records, store, images, index, census, trash, provided: Once::new() }
     }
 
     /// For a decision.
@@ -43,80 +53,69 @@ impl Space {
 
     /// By the index as it is.
     pub(crate) fn indexed_account(&self) -> Result<Account> {
+        self.census.catch_up_if_unpatrolled()?;
         // First, so that an entry which goes meanwhile is in one of the figures.
-        let trash = self.trash.totals();
-        let usage = self.steady_usage()?.without_trash(trash.bytes);
+        let count = self.census.count();
         let written_bytes = self.index.written_in_all();
+        let real = self.steady_usage()?;
+        let usage = real.without_trash(count.yielding_bytes);
         let own_bytes = self.index.written_by_restores();
-        let entries = self.index.entries();
-        let sums = entries.sums();
-        let around = entries.surroundings();
-        drop(entries);
+        let around = self.index.entries().surroundings();
         let other_bytes = around.others.bytes(&*self.store);
-        let promised_bytes = narrow(sums.volume_bytes + sums.snapshot_bytes).saturating_add(own_bytes);
+        let volume_bytes = narrow(count.sums.volume_bytes);
+        let snapshot_bytes = narrow(count.sums.reserved_bytes).saturating_add(count.snapshot_bytes);
+        let firm_bytes = volume_bytes.saturating_add(snapshot_bytes).saturating_add(count.held_bytes);
+        let promised_bytes = firm_bytes.saturating_add(own_bytes);
         let overcommit_percent = self.config.overcommit_percent;
         let capacity_bytes = self.config.capacity_bytes;
-        let space_bytes =
-            capacity_bytes.unwrap_or_else(|| space_bytes(usage, written_bytes, other_bytes, &around));
+        let space_bytes = capacity_bytes.unwrap_or_else(|| {
+            // With overcommitment, the limit alone would admit new volumes to a full file system.
+            if usage.is_full() { 0 } else { space_bytes(real, written_bytes, other_bytes, &around) }
+        });
         let most_bytes = usage.most_space_bytes(other_bytes).min(capacity_bytes.unwrap_or(u64::MAX));
         let overcommitted =
             |bytes: u64| bytes.saturating_add((bytes / 100).saturating_mul(overcommit_percent.into()));
         Ok(Account {
             promised_bytes,
-            volume_bytes: narrow(sums.volume_bytes),
+            volume_bytes,
             unfinished_bytes: self.unfinished_bytes(),
-            snapshot_bytes: narrow(sums.snapshot_bytes),
+            snapshot_bytes,
+            unread_bytes: count.unread_bytes,
+            is_overdrawn: firm_bytes
+                .saturating_add(count.yielding_bytes)
+                .saturating_sub(usage.most_space_bytes(other_bytes))
+                > usage.urgent_bytes(),
             overdraft_bytes: promised_bytes.saturating_sub(most_bytes).min(own_bytes),
             limit_bytes: overcommitted(space_bytes),
             steady_limit_bytes: overcommitted(capacity_bytes.unwrap_or(most_bytes)),
             usage,
-            trash,
+            trash: self.trash.totals(&count),
             overcommit_percent,
             capacity_bytes,
             how_to_enlarge: self.config.how_to_enlarge(),
         })
     }
 
-    /// Call it when `account` has admitted a request, and before the promise is stored.
-    pub(super) fn make_room_for_promise(&self, account: &Account, bytes: u64) -> Result<()> {
-        if bytes == 0 {
-            return Ok(());
-        }
-        self.trash.shrink_to(account.unpromised_bytes().saturating_sub(bytes))
-    }
-
-    /// An undeletion pushes out no other entry, which may be the next disk of the same VM.
-    pub(super) fn check_room_beside_trash(&self, needed_bytes: u64) -> Result<()> {
-        let left_bytes = self.indexed_account()?.free_bytes().saturating_sub(self.index.trash_bytes());
-        if needed_bytes <= left_bytes {
-            return Ok(());
-        }
-        let needed = size(needed_bytes);
-        let left = size(left_bytes);
-        Err(PoolError::Full(format!(
-            "the volume needs {needed} beside its data, and {left} are left, so it stays in the trash; remove other entries with \
-             `kubectl rds purge`, raise overcommit_percent on the server, or {}",
-            self.config.how_to_enlarge()
-        )))
-    }
-
     /// For what the server writes itself, beside `other_bytes`. With overcommitment, that must not fill the pool under the guests.
     pub(super) fn check_writable(&self, needed_bytes: u64, other_bytes: u64) -> Result<()> {
         let left_bytes = |usage: Usage| usage.preallocatable_bytes().saturating_sub(other_bytes);
         let is_enough = |usage: Usage| needed_bytes <= left_bytes(usage);
+        let yielding_bytes = || self.census.count().yielding_bytes;
         let mut usage = self.store.steady_usage(&is_enough)?;
-        if !is_enough(usage) && is_enough(usage.without_trash(self.index.trash_bytes())) {
-            self.trash.make_room_until(&is_enough)?;
+        if !is_enough(usage) && is_enough(usage.without_trash(yielding_bytes())) {
+            let missing_bytes = |usage| needed_bytes.saturating_sub(left_bytes(usage));
+            self.trash.make_room(Reach::Yielding(None), "a preallocation needed its room", &missing_bytes)?;
             usage = self.store.steady_usage(&is_enough)?;
         }
-        let left_bytes = left_bytes(usage.without_trash(self.index.trash_bytes()));
+        let left_bytes = left_bytes(usage.without_trash(yielding_bytes()));
         if needed_bytes <= left_bytes {
             return Ok(());
         }
         let needed = size(needed_bytes);
         let left = size(left_bytes);
         Err(PoolError::Full(format!(
-            "{needed} are to be written, and the file system has {left} left; {}",
+            "{needed} are to be written, and the file system has {left} left; {}{}",
+            self.indexed_account()?.how_to_purge(),
             self.config.how_to_enlarge()
         )))
     }
@@ -130,14 +129,14 @@ impl Space {
         }
     }
 
-    /// For a decision to give up or refuse something, so the trash makes room first.
+    /// For a decision to give up or refuse something, so the yielding entries of the trash make room first.
     pub(super) fn usage(&self) -> Result<Usage> {
         let usage = self.steady_usage()?;
-        if usage.spare_bytes().is_some() || self.index.trash_bytes() == 0 {
+        if usage.spare_bytes().is_some() || self.census.count().yielding_bytes == 0 {
             return Ok(usage);
         }
         // The trash's own thread reports an entry that cannot be removed.
-        let _ = self.trash.clear_margins();
+        let _ = self.clear_margins();
         caller::check()?;
         self.steady_usage()
     }
@@ -170,10 +169,6 @@ impl Space {
 
 /// What volumes and snapshots may occupy, if their files have `written_bytes` and other files `other_bytes`.
 fn space_bytes(usage: Usage, written_bytes: u64, other_bytes: u64, around: &Surroundings) -> u64 {
-    // With overcommitment, the limit alone would admit new volumes to a full file system.
-    if usage.is_full() {
-        return 0;
-    }
     // What guests have written since their files were read is in neither figure.
     let found_bytes = usage.writable_bytes.saturating_add(written_bytes).max(around.found_bytes);
     // A shared block was counted for each of its files, which hides whatever else takes space.

@@ -1,136 +1,287 @@
-//! When entries leave the trash for good. Before its time an entry goes, oldest first, by one of two rules:
-//!
-//! - The trash has only space that is not promised. So without overcommitment it fails no write, even while the service is down.
-//! - Where more can be written than is promised, it leaves twice the pool's margin unwritten. So it is empty before anything else
-//!   is given up.
+//! How entries leave the trash for good, and in which order. [Space](crate::pool::space) decides when one has to go before its time.
+//! The record of such an entry stays, so that the loss is listed.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use appliance::{BackendError, MAX_TRASH_ENTRIES};
+use appliance::{BackendError, DEFAULT_TRASH_SECONDS, MAX_TRASH_ENTRIES};
 use types::VolumeId;
 
-use super::Trash;
+use super::{Trash, now_ms};
 use crate::caller;
 use crate::error::Result;
 use crate::pool::index::{Place, Sighting, Trashed};
 use crate::pool::turns::Key;
-use crate::pool::usage::WATCHFUL_PAUSE;
+use crate::records::{Removal, TrashRecord};
 use crate::store::{Store, Usage};
 
-/// Why entries go before their time.
+/// Beyond so many early removals, those with the least data are no longer listed.
+const MAX_LISTED_REMOVALS: usize = 1_000;
+/// A tenant with so many short-lived entries has churn, and those go before any other entry.
+const CHURN_ENTRIES: usize = 8;
+/// In a refusal.
+const NAMED_ENTRIES: usize = 3;
+
+/// Which entries may go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Need {
-    RoomToPromise,
-    RoomToWrite,
-    /// The smallest go first, so that many scratch volumes cannot push out a VM's disk.
-    FewerEntries,
+pub(crate) enum Reach<'a> {
+    /// Those of one tenant whose hold has ended.
+    OwnYielding(&'a str),
+    /// All whose hold has ended, first those of this tenant.
+    Yielding(Option<&'a str>),
+    All,
+}
+
+/// When a removed image's blocks have to be free.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Freeing {
+    Now,
+    /// A promise need not wait for them: XFS frees them before it fails a write.
+    Soon,
+}
+
+type Listed = (VolumeId, Arc<Trashed>);
+
+fn keys_of(entries: &[Listed]) -> Vec<Key> {
+    entries.iter().map(|(id, _)| Key::Trash(id.clone())).collect()
 }
 
 impl Trash {
-    /// Removes what has expired or is in the way. Returns the pause until the next look.
-    pub(crate) fn tend(&self, has_waiting_copies: impl Fn() -> bool) -> Result<Duration> {
-        let entries = self.index.entries().trash();
-        // Otherwise the oldest entry may be unknown.
-        self.index.complete()?;
+    /// Removes what has expired. Calls `before_each` first, as a removal can take long.
+    pub(crate) fn expire(&self, before_each: impl Fn() -> Result<()>) -> Result<()> {
         let is_over = |entry: &Trashed| entry.left(Sighting::now()) == Some(Duration::ZERO);
         let expire = |id: &VolumeId| {
             let _leaving = caller::lock(&self.leaving)?;
-            let entry = self.index.read_trashed(id)?;
-            if entry.is_none_or(|entry| is_over(&entry)) {
-                self.remove_entry(id, None)?;
+            if self.index.read_trashed(id)?.is_none_or(|entry| is_over(&entry)) {
+                self.remove_entry(id)?;
                 tracing::info!(entry = %id, "an entry of the trash has expired");
             }
             Ok(())
         };
+        let entries = self.index.entries().trash();
         // One that cannot be removed must not keep the others.
         let mut result = Ok(());
         for (id, _) in entries.iter().filter(|(_, entry)| is_over(entry)) {
-            result = result.and(self.keep_room_for_writes(has_waiting_copies())).and(expire(id));
+            result = result.and(before_each()).and(expire(id));
         }
-        let is_too_long = || Ok(self.totals().volumes > MAX_TRASH_ENTRIES as u64);
         result
-            .and(self.keep_room_for_writes(has_waiting_copies()))
-            .and(self.empty_while(Need::FewerEntries, is_too_long))?;
-        Ok(self.store.usage()?.pause().max(WATCHFUL_PAUSE))
     }
 
-    /// Makes room for a promise.
-    pub(crate) fn shrink_to(&self, bytes: u64) -> Result<()> {
-        self.empty_while(Need::RoomToPromise, || Ok(self.index.trash_bytes() > bytes))
-    }
-
-    fn keep_room_for_writes(&self, has_waiting_copies: bool) -> Result<()> {
-        let has_expendables = self.index.entries().may_have_expendables();
-        let is_overcommitted = self.config.overcommit_percent > 0 || self.config.capacity_bytes.is_some();
-        if has_expendables || is_overcommitted || has_waiting_copies {
-            return self.clear_margins();
+    /// The smallest entries of the tenant with the most go first, so that many scratch volumes cannot push out a VM's disk.
+    pub(crate) fn keep_numbers_in_bounds(&self) -> Result<()> {
+        let excess =
+            || (self.index.entries().sums().trash_volumes as usize).saturating_sub(MAX_TRASH_ENTRIES);
+        let mut result = Ok(());
+        if excess() > 0 {
+            let mut entries = self.index.entries().trash();
+            entries.retain(|(_, entry)| entry.kept().is_some());
+            let numbers = count_by_tenant(entries.iter());
+            entries.sort_by_key(|(_, entry)| {
+                (Reverse(numbers[entry.tenant()]), entry.bytes(), entry.deleted_at())
+            });
+            let reason = format!("the trash had more than {MAX_TRASH_ENTRIES} entries");
+            result = self.remove_while(&entries, &reason, || Ok(excess() > 0));
         }
-        // Only other files can take this.
-        self.make_room_until(&|usage| usage.writable_bytes >= usage.reserve_bytes())
+        if self.index.entries().sums().trash_removals as usize > MAX_LISTED_REMOVALS {
+            let _leaving = caller::lock(&self.leaving)?;
+            let mut removed = self.index.entries().trash();
+            removed.retain(|(_, entry)| entry.removal().is_some());
+            removed.sort_by_key(|(_, entry)| Reverse(entry.removal().map(|it| (it.data_bytes, it.at_ms))));
+            removed.iter().skip(MAX_LISTED_REMOVALS).try_for_each(|(id, _)| self.remove_entry(id))?;
+        }
+        result
     }
 
-    pub(crate) fn clear_margins(&self) -> Result<()> {
-        self.make_room_until(&|usage| usage.writable_bytes >= 2 * usage.margin_bytes())
+    /// The entries with data that may go, the first to go first.
+    fn candidates(&self, reach: Reach<'_>) -> Vec<Listed> {
+        let (hold, now) = (self.config.trash_hold(), Sighting::now());
+        let is_held = |entry: &Trashed| !entry.held_for(hold, now).is_zero();
+        let mut entries = self.index.entries().trash();
+        let short_lived =
+            count_by_tenant(entries.iter().filter(|(_, it)| it.kept().is_some() && it.was_short_lived(hold)));
+        entries.retain(|(_, entry)| {
+            let is_in_reach = match reach {
+                Reach::OwnYielding(tenant) => !is_held(entry) && entry.tenant() == tenant,
+                Reach::Yielding(_) => !is_held(entry),
+                Reach::All => true,
+            };
+            is_in_reach && entry.bytes() > 0
+        });
+        entries.sort_by_cached_key(|(_, entry)| {
+            let is_own = reach == Reach::Yielding(Some(entry.tenant()));
+            let was_short_lived = entry.was_short_lived(hold);
+            let is_churn = was_short_lived && short_lived.get(entry.tenant()) >= Some(&CHURN_ENTRIES);
+            (!is_own, !is_churn, is_held(entry), !was_short_lived, entry.deleted_at())
+        });
+        entries
     }
 
-    pub(crate) fn make_room_until(&self, is_enough: &dyn Fn(Usage) -> bool) -> Result<()> {
-        let is_short = || Ok(self.index.trash_bytes() > 0 && !is_enough(self.store.steady_usage(is_enough)?));
-        self.empty_while(Need::RoomToWrite, is_short)
+    fn held(&self) -> Vec<Listed> {
+        let (hold, now) = (self.config.trash_hold(), Sighting::now());
+        let mut entries = self.index.entries().trash();
+        entries.retain(|(_, entry)| !entry.held_for(hold, now).is_zero());
+        entries
+    }
+
+    /// What the tenant's short-lived entries hold.
+    pub(crate) fn churn_bytes(&self, tenant: &str) -> u64 {
+        if tenant.is_empty() {
+            return 0;
+        }
+        let mut entries = self.held();
+        entries
+            .retain(|(_, entry)| entry.tenant() == tenant && entry.was_short_lived(self.config.trash_hold()));
+        self.census.freed_by(&keys_of(&entries))
+    }
+
+    /// For a refusal: the entries that would free the most.
+    pub(crate) fn name_largest(&self) -> String {
+        let mut entries = self.index.entries().trash();
+        entries.retain(|(_, entry)| entry.kept().is_some() || entry.is_prepared());
+        entries.sort_by_cached_key(|(_, entry)| {
+            Reverse((entry.kept().map(|image| self.census.alone_bytes(image)), entry.bytes()))
+        });
+        let names =
+            Vec::from_iter(entries.iter().take(NAMED_ENTRIES).map(|(id, entry)| entry.name(id))).join(", ");
+        match entries.len().saturating_sub(NAMED_ENTRIES) {
+            0 => names,
+            more => format!("{names} and {more} more"),
+        }
+    }
+
+    /// Lowers what the trash counts for by `bytes`. Returns false, and removes nothing, if the entries in reach have less.
+    pub(crate) fn give_way(&self, bytes: u64, reach: Reach<'_>, reason: &str) -> Result<bool> {
+        if planted::is(planted::Bug::TrashMakesNoRoom) {
+            return Ok(true);
+        }
+        let mut candidates = self.candidates(reach);
+        let allowed_bytes = self.census.count().trash_bytes().saturating_sub(bytes);
+        let mut failure = None;
+        // It takes another round only after a failure: one entry that cannot be removed must not protect the others.
+        loop {
+            let missing_bytes = self.census.count().trash_bytes().saturating_sub(allowed_bytes);
+            let Some(chosen) = self.census.choose(&keys_of(&candidates), missing_bytes) else {
+                return failure.map_or(Ok(false), Err);
+            };
+            let _leaving = caller::lock(&self.leaving)?;
+            let chosen = candidates.extract_if(.., |(id, _)| chosen.contains(&Key::Trash(id.clone())));
+            let results = Vec::from_iter(chosen.map(|(id, _)| self.remove_early(&id, reason, Freeing::Soon)));
+            failure = results.into_iter().find_map(Result::err);
+            if failure.is_none() {
+                return Ok(true);
+            }
+        }
+    }
+
+    /// Removes entries until the file system has what `missing_bytes` asks for, or none in reach is left.
+    pub(crate) fn make_room(
+        &self,
+        reach: Reach<'_>,
+        reason: &str,
+        missing_bytes: &dyn Fn(Usage) -> u64,
+    ) -> Result<()> {
+        let missing =
+            || Result::<_>::Ok(missing_bytes(self.store.steady_usage(&|usage| missing_bytes(usage) == 0)?));
+        let count = self.census.count();
+        let bytes_in_reach = if reach == Reach::All { count.trash_bytes() } else { count.yielding_bytes };
+        if planted::is(planted::Bug::TrashMakesNoRoom) || bytes_in_reach == 0 || missing()? == 0 {
+            return Ok(());
+        }
+        let mut candidates = self.candidates(reach);
+        // The census does not know what an entry shares with a volume, so its choice may not be enough.
+        let chosen = self.census.choose(&keys_of(&candidates), missing()?).unwrap_or_default();
+        candidates.sort_by_cached_key(|(id, _)| !chosen.contains(&Key::Trash(id.clone())));
+        // An entry whose blocks all belong to snapshots would be lost for nothing.
+        candidates
+            .retain(|(_, entry)| entry.kept().is_some_and(|image| !self.census.is_within_snapshots(image)));
+        self.remove_while(&candidates, reason, || Ok(missing()? > 0))
     }
 
     /// Fails only if the need remains because an entry cannot be removed.
-    fn empty_while(&self, need: Need, is_needed: impl Fn() -> Result<bool>) -> Result<()> {
-        if !is_needed()? || planted::is(planted::Bug::TrashMakesNoRoom) {
-            return Ok(());
-        }
-        let _leaving = caller::lock(&self.leaving)?;
-        let mut entries = self.index.entries().trash();
+    fn remove_while(
+        &self,
+        entries: &[Listed],
+        reason: &str,
+        is_needed: impl Fn() -> Result<bool>,
+    ) -> Result<()> {
         let mut result = Ok(());
-        entries
-            .retain(|(_, entry)| entry.kept().is_some() && (entry.bytes() > 0 || need == Need::FewerEntries));
-        entries.sort_by_key(|(_, entry)| {
-            ((need == Need::FewerEntries).then(|| entry.bytes()), entry.deleted_at())
-        });
-        for (id, entry) in entries {
+        for (id, _) in entries {
+            // Asked under the lock, so that the blocks of another thread's removal are free by then.
+            let _leaving = caller::lock(&self.leaving)?;
             if !is_needed()? {
                 return Ok(());
             }
-            if let Err(error) = self.remove_entry(&id, Some(need)) {
-                result = Err(error);
-                continue;
-            }
-            self.count_early_removal();
-            let volume = entry.record.as_ref().map(|record| record.volume.as_str());
-            tracing::warn!(entry = %id, volume, ?need, "removed a volume from the trash before its time");
+            result = self.remove_early(id, reason, Freeing::Now).and(result);
         }
         result.or_else(|error| if is_needed()? { Err(error) } else { Ok(()) })
     }
 
-    /// Removes an entry, if it exists. The volume that it may have become stays.
+    /// The caller holds [`Trash::leaving`].
+    fn remove_early(&self, id: &VolumeId, reason: &str, freeing: Freeing) -> Result<()> {
+        // It may have been undeleted or purged since it was chosen.
+        let Some(entry) = self.index.read_trashed(id)? else { return Ok(()) };
+        let Some(image) = entry.kept() else { return Ok(()) };
+        let _changing = self.index.changing([Key::Trash(id.clone())]);
+        let at_ms = now_ms();
+        let removal = Removal {
+            at_ms,
+            reason: reason.to_owned(),
+            size_bytes: image.size_bytes,
+            data_bytes: image.data_bytes(),
+        };
+        let note = |record: &TrashRecord| {
+            let age_seconds =
+                u32::try_from(at_ms.saturating_sub(record.deleted_at_ms) / 1_000).unwrap_or(u32::MAX);
+            // It stays listed for a day at least.
+            let keep_seconds = record.keep_seconds.max(age_seconds.saturating_add(DEFAULT_TRASH_SECONDS));
+            let record = TrashRecord { keep_seconds, removal: Some(removal.clone()), ..record.clone() };
+            self.records.with_room(|| self.records.store_trashed(id, &record))
+        };
+        let is_noted = entry.record.as_ref().is_none_or(|record| note(record).is_ok());
+        let remove = if freeing == Freeing::Now { <dyn Store>::erase } else { <dyn Store>::remove };
+        self.records.with_room(|| remove(&*self.store, &self.records.trash_file(id)))?;
+        self.count_early_removal();
+        tracing::warn!(entry = entry.name(id), reason, "removed an entry from the trash before its time");
+        match &entry.record {
+            // A full file system has room for it now.
+            Some(record) if !is_noted => note(record),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Removes an entry, if it exists. What it may have become stays.
     pub(crate) fn purge(&self, id: &VolumeId, only_if_undeleted: bool) -> Result<(), BackendError> {
         let _leaving = caller::lock(&self.leaving)?;
         match (self.index.read_trashed(id)?.map(|entry| entry.place), only_if_undeleted) {
-            (Some(Place::Trash(_)), true) => {
+            (Some(Place::Trash(_) | Place::Prepared { .. }), true) => {
                 return Err(BackendError::conflict(format!("{id} is still in the trash")));
             }
             (Some(Place::Unknown(error)), true) => return Err(BackendError::unavailable(error)),
-            (Some(Place::Volume(_)), false) => {
+            (Some(Place::Back(_)), false) => {
                 return Err(BackendError::conflict(format!("{id} was undeleted meanwhile")));
             }
+            (Some(Place::Prepared { .. }), false) => return Ok(self.remove_prepared(id)?),
             _ => {}
         }
-        self.remove_entry(id, None)?;
+        self.remove_entry(id)?;
         tracing::info!(entry = %id, was_undeleted = only_if_undeleted, "purged an entry of the trash");
         Ok(())
     }
 
     /// The caller holds [`Trash::leaving`].
-    fn remove_entry(&self, id: &VolumeId, need: Option<Need>) -> Result<()> {
+    fn remove_entry(&self, id: &VolumeId) -> Result<()> {
         let _changing = self.index.changing([Key::Trash(id.clone())]);
-        let file = self.records.trash_file(id);
-        // A promise need not wait for the blocks: XFS frees them before it fails a write.
-        let remove = if need == Some(Need::RoomToPromise) { <dyn Store>::remove } else { <dyn Store>::erase };
-        self.records.with_room(|| remove(&*self.store, &file))?;
+        self.records.with_room(|| self.store.erase(&self.records.trash_file(id)))?;
         self.records.remove_trashed(id)
     }
+}
+
+fn count_by_tenant<'a>(entries: impl Iterator<Item = &'a Listed>) -> BTreeMap<String, usize> {
+    let mut numbers = BTreeMap::new();
+    for (_, entry) in entries {
+        *numbers.entry(entry.tenant().to_owned()).or_default() += 1;
+    }
+    numbers
 }

@@ -1,7 +1,12 @@
-//! The way of a deleted volume into the trash, and back. Each is one rename, so an image never has two names.
-//! [`emptying`] removes entries.
+//! The way of a deleted volume into the trash, and back. Each is one rename, so an image that can be written never has two names.
+//!
+//! - `snapshots`: the same for snapshots
+//! - `replacing`: the swap of a volume's data, of which the trash keeps the old one
+//! - `emptying`: the removal of entries, and their order
 
 mod emptying;
+mod replacing;
+mod snapshots;
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -9,21 +14,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use appliance::{
-    BackendError, DEFAULT_TRASH_SECONDS, DiskSpec, Keeping, MAX_LABEL_BYTES, TrashEntry, TrashTotals,
+    BackendError, DEFAULT_TRASH_SECONDS, DiskSpec, Keeping, MAX_DETAILS_BYTES, MAX_LABEL_BYTES, TrashEntry,
+    TrashTotals,
 };
 use parking_lot::Mutex;
 use types::{AppliancePath, VolumeId};
 
 use super::Shared;
+use super::census::{Census, Count};
 use super::images::Images;
-use super::index::{Index, Place};
+use super::index::{Index, Place, Trashed};
 use super::turns::Key;
 use super::usage::narrow;
 use crate::caller;
 use crate::error::{PoolError, Result};
-use crate::records::{Records, TrashRecord, VolumeRecord};
+use crate::records::{Kind, Records, TrashRecord, VolumeRecord};
 use crate::settings::Settings;
-use crate::store::Store;
+use crate::store::{Store, Stored};
+pub(super) use emptying::Reach;
+pub(super) use replacing::Progress;
+
+/// A name in Kubernetes is not longer.
+const MAX_TENANT_BYTES: usize = 253;
 
 /// It takes no turn.
 #[derive(Debug)]
@@ -33,13 +45,14 @@ pub(crate) struct Trash {
     store: Arc<dyn Store>,
     images: Images,
     index: Arc<Index>,
+    census: Arc<Census>,
     /// Held while an entry leaves the trash, in either direction.
     leaving: Mutex<()>,
     early_removals: AtomicU64,
 }
 
 impl Trash {
-    pub(super) fn new(shared: &Shared, index: Arc<Index>) -> Self {
+    pub(super) fn new(shared: &Shared, index: Arc<Index>, census: Arc<Census>) -> Self {
         let Shared { config, records, store, images, .. } = shared.clone();
         Self {
             config,
@@ -47,6 +60,7 @@ impl Trash {
             store,
             images,
             index,
+            census,
             leaving: Mutex::default(),
             early_removals: AtomicU64::default(),
         }
@@ -55,13 +69,31 @@ impl Trash {
     /// One entry, or all.
     pub(super) fn list(&self, only: Option<&VolumeId>) -> Result<Vec<TrashEntry>, BackendError> {
         self.index.update()?;
-        let asked = only.and_then(|id| self.index.entries().trashed(id));
-        if let Some(error) = asked.as_ref().and_then(|entry| entry.damage()) {
+        self.census.catch_up_if_unpatrolled()?;
+        let Some(id) = only else {
+            let entries = self.index.entries().trash();
+            return Ok(entries.into_iter().filter_map(|(id, entry)| self.describe(id, &entry)).collect());
+        };
+        let Some(entry) = self.index.entries().trashed(id) else { return Ok(Vec::new()) };
+        if let Some(error) = entry.damage() {
             return Err(BackendError::unavailable(error));
         }
-        let entries =
-            self.index.entries().trash().into_iter().filter(|(id, _)| only.is_none_or(|only| only == id));
-        Ok(entries.filter_map(|(id, entry)| entry.describe(id)).collect())
+        let details = self.records.trashed(id)?.map(|record| record.details).unwrap_or_default();
+        Ok(Vec::from_iter(self.describe(id.clone(), &entry).map(|found| TrashEntry { details, ..found })))
+    }
+
+    fn describe(&self, id: VolumeId, entry: &Trashed) -> Option<TrashEntry> {
+        let frees_bytes = entry.kept().map_or(Some(0), |image| self.census.frees_bytes(image));
+        Some(TrashEntry { frees_bytes, ..entry.describe(id, self.config.trash_hold())? })
+    }
+
+    /// Each entry that was removed before its time, with the reason.
+    pub(crate) fn early_removals(&self) -> Vec<String> {
+        let entries = self.index.entries().trash();
+        let line = |(id, entry): &(VolumeId, Arc<Trashed>)| {
+            Some(format!("{}, because {}", entry.name(id), entry.removal()?.reason))
+        };
+        entries.iter().filter_map(line).collect()
     }
 
     /// The errors of the entries that cannot be read.
@@ -70,10 +102,14 @@ impl Trash {
         entries.iter().filter_map(|(_, entry)| entry.damage()).map(str::to_owned).collect()
     }
 
-    pub(super) fn totals(&self) -> TrashTotals {
-        let sums = self.index.entries().sums();
-        let early_removals = self.early_removals.load(Ordering::Relaxed);
-        TrashTotals { volumes: narrow(sums.trash_volumes), bytes: narrow(sums.trash_bytes), early_removals }
+    pub(super) fn totals(&self, count: &Count) -> TrashTotals {
+        TrashTotals {
+            volumes: narrow(count.sums.trash_volumes),
+            bytes: count.held_bytes + count.yielding_bytes,
+            held_bytes: count.held_bytes,
+            early_removals: self.early_removals.load(Ordering::Relaxed),
+            listed_removals: narrow(count.sums.trash_removals),
+        }
     }
 
     fn count_early_removal(&self) {
@@ -89,19 +125,22 @@ impl Trash {
     ) -> Result<()> {
         let file = self.store.device_path(directory, volume);
         let mut record = new_record(volume, directory, keeping);
-        if record.keep_seconds == 0 || !self.may_have_own_data(volume, &file)? {
+        let former = self.images.readable_record(volume)?;
+        if record.keep_seconds == 0 || !self.may_have_own_data(volume, former.as_ref(), &file)? {
             return Ok(());
         }
+        record.created_at_ms = former.and_then(|former| former.created_at_ms);
         // An undeletion that was never finished has left this orphan.
         if record.label.is_empty()
             && let Some(earlier) = self.records.trashed(volume)?
         {
-            (record.label, record.keep_seconds) = (earlier.label, earlier.keep_seconds);
+            let TrashRecord { label, details, tenant, keep_seconds, .. } = earlier;
+            record = TrashRecord { label, details, tenant, keep_seconds, ..record };
         }
         let id = Records::new_trash_id()?;
         let _changing = self.index.changing([Key::Trash(id.clone())]);
         let moved = self.records.with_room(|| {
-            // First, or a repeated attempt would take the volume for one that was never exported.
+            // First, or an undo of the creation would take the volume for one that was never exported.
             self.records.remove_maker(volume.as_str())?;
             self.records.store_trashed(&id, &record)?;
             self.records.sync_makers()?;
@@ -116,8 +155,7 @@ impl Trash {
             Ok(()) => {
                 tracing::info!(%volume, entry = %id, seconds = record.keep_seconds, "moved a volume into the trash")
             }
-            // No retry would succeed, and a deletion is the remedy for both.
-            Err(error) if error.is_full() || error.is_system(ErrorKind::CrossesDevices) => {
+            Err(error) if cannot_be_kept(&error) => {
                 self.count_early_removal();
                 tracing::warn!(%volume, %error, "cannot keep a deleted volume in the trash");
             }
@@ -126,23 +164,30 @@ impl Trash {
         Ok(())
     }
 
-    /// In doubt it has: a file that this cluster did not make may have been copied here.
-    fn may_have_own_data(&self, volume: &VolumeId, file: &Path) -> Result<bool> {
+    /// A clone may be the only copy of its source's data. A read-only restore has a snapshot's.
+    fn may_have_own_data(
+        &self,
+        volume: &VolumeId,
+        record: Option<&VolumeRecord>,
+        file: &Path,
+    ) -> Result<bool> {
         let Some(image) = self.store.find(file)?.filter(|found| found.is_image) else { return Ok(false) };
-        if self.images.readable_record(volume)?.is_some_and(|record| record.origin.is_some()) {
+        if record.is_some_and(|record| record.origin.is_some()) {
             return Ok(false);
         }
-        let is_made_here = self.records.is_made_by_owner(volume.as_str()).unwrap_or(false);
-        Ok(self.records.was_exported(volume)? || (image.allocated_bytes > 0 && !is_made_here))
+        // Such a volume has only the zeros of its preallocation. A file that this cluster did not make may have been copied here.
+        let began_empty = record.is_some_and(|record| record.began_empty);
+        let is_blank = began_empty && self.records.is_made_by_owner(volume.as_str()).unwrap_or(false);
+        Ok(self.records.was_exported(volume)? || (image.allocated_bytes > 0 && !is_blank))
     }
 
     /// Makes the entry with the ID of `spec` that volume. Its record stays until [`Trash::purge`], so that this can be repeated.
     ///
-    /// The caller has the turn for the pool's data and that volume. `check_room` gets what the volume needs beside its data.
+    /// The caller has the turn for the pool's data and that volume. `check_room` gets the entry's image.
     pub(super) fn undelete(
         &self,
         spec: &DiskSpec,
-        check_room: impl FnOnce(u64) -> Result<()>,
+        check_room: impl FnOnce(Stored) -> Result<(), BackendError>,
     ) -> Result<(), BackendError> {
         let id = &spec.volume;
         let _no_removal = caller::lock(&self.leaving)?;
@@ -150,10 +195,12 @@ impl Trash {
         let file = self.store.device_path(&spec.directory, id);
         match self.index.read_trashed(id)?.map(|entry| (entry.place, entry.record)) {
             Some((Place::Trash(image), record)) if !self.images.has(&file) => {
-                check_room(spec.size.bytes().saturating_sub(image.allocated_bytes))?;
+                self.check_writable(id, image, record.as_ref())?;
+                check_room(image)?;
                 if let Some(message) = self.images.flaw_of(&spec.directory)? {
                     return Err(BackendError::Rejected { message });
                 }
+                let record = self.records.trashed(id)?;
                 let record = record.unwrap_or_else(|| new_record(id, &spec.directory, &Keeping::default()));
                 self.records
                     .store_trashed(id, &TrashRecord { directory: spec.directory.clone(), ..record })?;
@@ -167,7 +214,10 @@ impl Trash {
                     file.display()
                 )));
             }
-            Some((Place::Volume(_), _)) => {}
+            Some((Place::Back(image), record)) => self.check_writable(id, image, record.as_ref())?,
+            Some((Place::Prepared { .. }, _)) => {
+                return Err(BackendError::conflict(format!("{id} belongs to a rollback that is unfinished")));
+            }
             Some((Place::Unknown(error), _)) => return Err(BackendError::unavailable(error)),
             Some((Place::Nowhere, _)) | None => return Err(gone(id).into()),
         }
@@ -179,18 +229,60 @@ impl Trash {
         let record = self.images.readable_record(id)?.unwrap_or_else(|| VolumeRecord::of(spec));
         Ok(self.records.store_volume(&record)?)
     }
-}
 
-fn new_record(volume: &VolumeId, directory: &AppliancePath, keeping: &Keeping) -> TrashRecord {
-    TrashRecord {
-        volume: volume.clone(),
-        directory: directory.clone(),
-        deleted_at_ms: tasks::since_1970().as_millis() as u64,
-        keep_seconds: keeping.seconds.unwrap_or(DEFAULT_TRASH_SECONDS),
-        label: if keeping.label.len() <= MAX_LABEL_BYTES { keeping.label.clone() } else { String::new() },
+    /// The image of a snapshot may also be the base of a read-only restore, which a volume's writes would change.
+    fn check_writable(
+        &self,
+        id: &VolumeId,
+        image: Stored,
+        record: Option<&TrashRecord>,
+    ) -> Result<(), BackendError> {
+        let is_snapshot = match record {
+            Some(record) => matches!(record.kind, Kind::Snapshot { .. }),
+            None => self
+                .index
+                .entries()
+                .restores()
+                .iter()
+                .any(|it| it.base.is_some_and(|base| base.id == image.id)),
+        };
+        if is_snapshot {
+            return Err(BackendError::rejected(format!(
+                "{id} was a snapshot, and cannot come back as a volume"
+            )));
+        }
+        Ok(())
     }
 }
 
+fn now_ms() -> u64 {
+    tasks::since_1970().as_millis() as u64
+}
+
+fn new_record(volume: &VolumeId, directory: &AppliancePath, keeping: &Keeping) -> TrashRecord {
+    let within =
+        |text: &String, max_bytes| if text.len() <= max_bytes { text.clone() } else { String::new() };
+    TrashRecord {
+        volume: volume.clone(),
+        directory: directory.clone(),
+        deleted_at_ms: now_ms(),
+        keep_seconds: keeping.seconds.unwrap_or(DEFAULT_TRASH_SECONDS),
+        label: within(&keeping.label, MAX_LABEL_BYTES),
+        kind: Kind::Volume,
+        details: within(&keeping.details, MAX_DETAILS_BYTES),
+        tenant: within(&keeping.tenant, MAX_TENANT_BYTES),
+        created_at_ms: None,
+        removal: None,
+    }
+}
+
+/// No retry would succeed, and a deletion is the remedy for both.
+fn cannot_be_kept(error: &PoolError) -> bool {
+    error.is_full() || error.is_system(ErrorKind::CrossesDevices)
+}
+
 fn gone(id: &VolumeId) -> PoolError {
-    PoolError::Conflict(format!("{id} has left the trash meanwhile; the server's log says why"))
+    PoolError::Conflict(format!(
+        "{id} has left the trash meanwhile; `kubectl rds trash` or the server's log says why"
+    ))
 }

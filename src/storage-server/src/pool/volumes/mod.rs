@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use types::{AppliancePath, VolumeId};
 
 use super::Shared;
+use super::census::Cost;
 use super::exports::Exports;
 use super::images::{Images, lacks_record};
 use super::index::{Index, Recorded, VolumeEntry};
@@ -30,7 +31,7 @@ use crate::settings::Settings;
 use crate::store::{Store, Stored, volume_of_file};
 pub(super) use chores::{Chore, Chores};
 
-/// The free space for the shared rules: [`super::space::Account::check`] decides afterwards, as it can explain a refusal.
+/// The free space for the shared rules: [`Space::admit`] decides afterwards, as it can explain a refusal.
 const UNLIMITED_BYTES: u64 = u64::MAX;
 
 #[derive(Debug)]
@@ -141,7 +142,7 @@ impl Volumes {
         if let Some(file) = self.begin_creation(spec, None)? {
             self.store.create(&file, spec.size.bytes())?;
         }
-        self.end_creation(spec, None)
+        self.end_creation(spec, None, true)
     }
 
     /// Admits a volume. Returns the path at which the caller has to make its image, unless the volume exists.
@@ -161,25 +162,40 @@ impl Volumes {
             return Err(BackendError::Rejected { message });
         }
         let needed_bytes = if origin.is_some() { 0 } else { spec.size.bytes() };
-        let account = self.space.account()?;
-        account.check(needed_bytes)?;
-        if spec.is_preallocated {
-            self.space.check_writable(spec.size.bytes(), self.space.unfinished_bytes())?;
-        }
-        self.space.make_room_for_promise(&account, needed_bytes)?;
+        self.admit(spec, needed_bytes, spec.is_preallocated.then_some(spec.size.bytes()))?;
         self.records.create_directory(&spec.directory)?;
         self.records.store_maker(spec.volume.as_str())?;
         Ok(Some(self.store.device_path(&spec.directory, &spec.volume)))
     }
 
+    /// `written_bytes` is what the server has to preallocate.
+    fn admit(&self, spec: &DiskSpec, bytes: u64, written_bytes: Option<u64>) -> Result<(), BackendError> {
+        let check_writable = |bytes| self.space.check_writable(bytes, self.space.unfinished_bytes());
+        self.space.admit(
+            || Cost::of(bytes),
+            &spec.requester,
+            || Ok(written_bytes.map_or(Ok(()), check_writable)?),
+        )
+    }
+
     /// Stores the record of a volume whose image exists.
-    pub(super) fn end_creation(&self, spec: &DiskSpec, origin: Option<Origin>) -> Result<(), BackendError> {
+    pub(super) fn end_creation(
+        &self,
+        spec: &DiskSpec,
+        origin: Option<Origin>,
+        began_empty: bool,
+    ) -> Result<(), BackendError> {
         self.store.limit_space(&self.store.device_path(&spec.directory, &spec.volume))?;
-        let (unfinished, origin) = match self.images.readable_record(&spec.volume)? {
-            Some(record) => (record.unfinished, record.origin),
-            None => (spec.is_preallocated.then_some(Preallocation::Creation { written_bytes: 0 }), origin),
+        let record = match self.images.readable_record(&spec.volume)? {
+            Some(record) => record.renewed(spec),
+            None => VolumeRecord {
+                unfinished: spec.is_preallocated.then_some(Preallocation::Creation { written_bytes: 0 }),
+                origin,
+                created_at_ms: Some(tasks::since_1970().as_millis() as u64),
+                began_empty,
+                ..VolumeRecord::of(spec)
+            },
         };
-        let record = VolumeRecord { unfinished, origin, ..VolumeRecord::of(spec) };
         self.records.store_volume(&record)?;
         self.check_preallocated(record)
     }
@@ -193,18 +209,15 @@ impl Volumes {
         check_resize(spec, &found, UNLIMITED_BYTES)?;
         if let (Presence::Disk(disk), Some(record)) = (found, self.images.readable_record(&spec.volume)?) {
             self.check_created(&record)?;
+            self.images.check_not_being_replaced(&record)?;
             let to_bytes = spec.size.bytes();
             let promised_bytes = disk.size_bytes.max(record.growing_to_bytes());
             // The file may have been grown by hand.
             self.index.refresh(&(&spec.volume).into());
-            let account = self.space.account()?;
-            let needed_bytes = to_bytes.saturating_sub(promised_bytes);
-            account.check(needed_bytes)?;
             let is_written = spec.is_preallocated && disk.size_bytes < to_bytes;
-            if is_written && record.unfinished.is_none() {
-                self.space.check_writable(to_bytes - disk.size_bytes, self.space.unfinished_bytes())?;
-            }
-            self.space.make_room_for_promise(&account, needed_bytes)?;
+            let written_bytes =
+                (is_written && record.unfinished.is_none()).then(|| to_bytes - disk.size_bytes);
+            self.admit(spec, to_bytes.saturating_sub(promised_bytes), written_bytes)?;
             if is_written {
                 let record = VolumeRecord { unfinished: Some(Preallocation::Growth { to_bytes }), ..record };
                 self.records.with_room(|| self.records.store_volume(&record))?;
@@ -212,8 +225,8 @@ impl Volumes {
             }
         }
         self.store.grow(&self.store.device_path(&spec.directory, &spec.volume), spec.size.bytes())?;
-        let origin = self.images.readable_record(&spec.volume)?.and_then(|record| record.origin);
-        Ok(self.end_growth(&VolumeRecord { origin, ..VolumeRecord::of(spec) })?)
+        let record = self.images.readable_record(&spec.volume)?.unwrap_or_else(|| VolumeRecord::of(spec));
+        Ok(self.end_growth(&VolumeRecord { unfinished: None, ..record.renewed(spec) })?)
     }
 
     /// Stores the new size, and notifies the nodes.
@@ -229,13 +242,14 @@ impl Volumes {
         directory: &AppliancePath,
         keeping: &Keeping,
     ) -> Result<()> {
-        if let Some(record) =
-            self.images.readable_record(volume)?.filter(|record| record.directory != *directory)
-        {
-            return Err(PoolError::Conflict(format!(
-                "{volume} is in {}, not in {directory}",
-                record.directory
-            )));
+        if let Some(record) = self.images.readable_record(volume)? {
+            if record.directory != *directory {
+                return Err(PoolError::Conflict(format!(
+                    "{volume} is in {}, not in {directory}",
+                    record.directory
+                )));
+            }
+            self.trash.abandon_last_replacement(&record)?;
         }
         self.failures.lock().remove(volume);
         self.index.forget_measurement(volume);

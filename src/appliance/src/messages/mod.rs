@@ -1,17 +1,19 @@
 //! Identities, inventories and errors as messages of `rdscsi.storage.v1`. A failure to parse one names the field.
 
+mod trash;
+
 use std::error::Error;
-use std::time::Duration;
 
 use proto::storage::v1;
 use tonic::{Code, Status};
-use types::{
-    AppliancePath, ClusterId, Finding, Generation, IdError, NodeId, PoolId, Severity, SnapshotId, VolumeId,
-};
+use types::{ClusterId, Finding, Generation, IdError, NodeId, PoolId, Severity, SnapshotId, VolumeId};
 
 use crate::{
-    BackendError, Capacity, Claim, Claimant, ExportId, ExportReport, Inventory, PoolIdentity,
-    RESERVE_PERCENT, TrashEntry, TrashTotals,
+    BackendError, Capacity, Claim, Claimant, ExportId, ExportReport, Inventory, PoolIdentity, RESERVE_PERCENT,
+};
+pub use trash::{
+    image, image_source, keeping, of_image, of_image_source, of_keeping, of_requester, of_trash_entry,
+    requester, trash_entry,
 };
 
 /// The most changes in one request. Reads wait for the whole group, and so does the response to its first change.
@@ -84,11 +86,7 @@ pub fn of_capacity(capacity: Capacity) -> v1::GetCapacityReply {
         snapshot_bytes,
         preallocatable_bytes,
         volume_bytes,
-        trash: capacity.trash.map(|TrashTotals { volumes, bytes, early_removals }| v1::TrashTotals {
-            volumes,
-            bytes,
-            early_removals,
-        }),
+        trash: capacity.trash.map(trash::of_totals),
     }
 }
 
@@ -98,11 +96,7 @@ pub fn capacity(message: v1::GetCapacityReply) -> Capacity {
     } = message;
     let by_old_server = writable_bytes.saturating_sub(total_bytes / 100 * RESERVE_PERCENT).min(free_bytes);
     let preallocatable_bytes = message.preallocatable_bytes.unwrap_or(by_old_server);
-    let trash = message.trash.map(|v1::TrashTotals { volumes, bytes, early_removals }| TrashTotals {
-        volumes,
-        bytes,
-        early_removals,
-    });
+    let trash = message.trash.map(trash::totals);
     Capacity {
         total_bytes,
         free_bytes,
@@ -112,36 +106,6 @@ pub fn capacity(message: v1::GetCapacityReply) -> Capacity {
         snapshot_bytes,
         trash,
     }
-}
-
-pub fn of_trash_entry(entry: TrashEntry) -> v1::TrashEntry {
-    let TrashEntry { id, former, size_bytes, data_bytes, deleted_at_ms, left, label } = entry;
-    let (former_id, directory) =
-        former.map(|(id, directory)| (id.to_string(), directory.to_string())).unzip();
-    let left_ms = left.map(|left| left.as_millis() as u64);
-    v1::TrashEntry {
-        id: id.into(),
-        former_id,
-        directory,
-        size_bytes,
-        data_bytes,
-        deleted_at_ms,
-        left_ms,
-        label,
-    }
-}
-
-pub fn trash_entry(message: v1::TrashEntry) -> Result<TrashEntry, String> {
-    let former_id = optional("former_id", message.former_id, VolumeId::parse)?;
-    Ok(TrashEntry {
-        id: parse("id", &message.id, VolumeId::parse)?,
-        former: former_id.zip(optional("directory", message.directory, AppliancePath::parse)?),
-        size_bytes: message.size_bytes,
-        data_bytes: message.data_bytes,
-        deleted_at_ms: message.deleted_at_ms,
-        left: message.left_ms.map(Duration::from_millis),
-        label: message.label,
-    })
 }
 
 pub fn of_inventory(inventory: Inventory) -> v1::Inventory {
