@@ -502,7 +502,11 @@ fn replacements_of_cluster_version_9() {
             by: "ann".to_owned(),
         },
     ]);
-    let state = assert_hashes(commands, "LOGHASH", "STATEHASH");
+    let state = assert_hashes(
+        commands,
+        "78f5d57503a4e14b44d0bf18a9873d03891cbd692651840b5aa92937b7181b53",
+        "46daf8762b29697fa2e1b9a04ee8cf3cf575f6999ef96d23c03c64eddc4c779b",
+    );
     let replaced = state.volume(&volume()).unwrap();
     assert!(replaced.last_replacement.is_some() && replaced.replacement.as_ref().unwrap().failure.is_some());
 }

@@ -104,7 +104,8 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
 
     let mut tasks = Tasks::default();
     let stop = tasks.stop.clone();
-    let kubernetes = Kubernetes::start(&config.kubernetes, metrics.clone(), &stop)?;
+    let has_linux_pool = appliances.iter().any(|one| one.backend().copies.is_some());
+    let kubernetes = Kubernetes::start(&config.kubernetes, has_linux_pool, metrics.clone(), &stop)?;
     let surroundings = Surroundings {
         appliances: appliances.clone(),
         observer: Arc::new(kubernetes.observer.clone()),
@@ -138,7 +139,7 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         let admission = Admission { replica: replica.clone(), sessions: core.leader.sessions.clone() };
         runner.on_appliance("admission", appliance, admission);
     }
-    if let Some(client) = kubernetes.client.clone().filter(|_| core.service.can_copy()) {
+    if let Some(client) = kubernetes.client.clone().filter(|_| has_linux_pool) {
         let (observer, replica) = (kubernetes.observer.clone(), replica.clone());
         runner.always("notes on volumes", async move {
             observer.keep_notes(&client, || replica.status().leads()).await

@@ -30,6 +30,7 @@ impl Kubernetes {
     /// Starts the watches, which run until `stop`, if Kubernetes is enabled.
     pub(crate) fn start(
         config: &KubernetesConfig,
+        has_linux_pool: bool,
         metrics: Metrics,
         stop: &CancellationToken,
     ) -> Result<Self, ConnectError> {
@@ -48,7 +49,8 @@ impl Kubernetes {
             None => NodeCallers::default(),
         };
         let schedules_namespace = config.schedules_namespace.clone();
-        let settings = Settings { schedules_namespace, ..Settings::of_driver(csi::DRIVER_NAME) };
+        let settings =
+            Settings { schedules_namespace, has_linux_pool, ..Settings::of_driver(csi::DRIVER_NAME) };
         let observer = Observer::start(&client, &settings, stop);
         let count = move |reason: observer::EventReason, outcome| match outcome {
             EventOutcome::Posted => metrics.event_posted(reason.name()),
