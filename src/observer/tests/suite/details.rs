@@ -155,6 +155,7 @@ async fn the_leaders_note_serves_a_controller_that_starts_after_the_deletion() {
     root["metadata"]["labels"]["version"] = json!("two");
     fixture.server.put([root.clone()]);
     fixture.until_noted("two").await;
+    assert_eq!(fixture.restarted().await.details("root").vm, identity("first"), "the claim outlives its VM");
     fixture.delete(Kind::Claim, &root).await;
 
     let found = fixture.restarted().await.details("root");
@@ -175,7 +176,7 @@ async fn only_the_leader_writes_and_only_what_has_changed() {
         let history = fixture.server.scene(|scene| scene.history(VOLUMES));
         history.iter().filter(|it| it["metadata"]["name"] == format!("pv-of-{volume}")).count()
     };
-    fixture.server.until(|_| asked.load(Ordering::SeqCst) >= 2).await;
+    fixture.server.until(|_| asked.load(Ordering::SeqCst) >= 3).await;
     assert_eq!(versions("a"), 1);
 
     leads.store(true, Ordering::SeqCst);
