@@ -30,12 +30,15 @@ impl Sources {
 pub(crate) fn expired<'a>(tiers: &Tiers, made: &'a [Made], now: i64) -> Vec<&'a Made> {
     // One from the future was dated by a wrong clock, or this clock is wrong. It neither expires others, nor expires.
     let past = || made.iter().filter(move |one| one.taken <= now);
-    let times = |counts: fn(&Quality) -> bool| {
-        past().filter(|one| counts(&one.quality)).map(|one| one.taken).collect()
+    let kept = |counts: fn(&Quality) -> bool| {
+        let times = BTreeSet::from_iter(past().filter(|one| counts(&one.quality)).map(|one| one.taken));
+        // Kubernetes does not learn of damage on the server, so only a new snapshot is known to be intact.
+        let has_new = times.last().is_some_and(|last| tiers.is_current(*last, now));
+        if has_new { tiers.keep(&times) } else { times }
     };
     // A doubtful one never takes the place of a good one, and keeps its own in case it recovers.
-    let mut keep = tiers.keep(&times(|quality| *quality == Quality::Good));
-    keep.extend(tiers.keep(&times(|quality| *quality != Quality::Empty)));
+    let mut keep = kept(|quality| *quality == Quality::Good);
+    keep.extend(kept(|quality| *quality != Quality::Empty));
     let goes = |one: &&Made| match one.quality {
         Quality::Good | Quality::Doubtful(_) => !keep.contains(&one.taken),
         Quality::Empty => now - one.taken > EMPTY_PATIENCE_SECONDS,

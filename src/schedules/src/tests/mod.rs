@@ -50,6 +50,18 @@ async fn a_refusal_spares_the_last_good_snapshot_and_the_others_and_a_rerun_take
 }
 
 #[tokio::test]
+async fn a_lower_number_expires_nothing_until_a_new_snapshot_succeeds() {
+    let cluster = Cluster::with(claim("db")).await;
+    for day in 0..3 {
+        cluster.run("--namespace vms --daily 3", day * DAY).await;
+    }
+    cluster.run_with(keep_one(), 3 * DAY, |_| refused()).await;
+    assert_eq!(cluster.days(), [3, 4, 5]);
+    cluster.run(KEEP_ONE, 4 * DAY).await;
+    assert_eq!(cluster.days(), [7]);
+}
+
+#[tokio::test]
 async fn a_snapshot_that_nobody_takes_is_given_up() {
     let (cluster, mut impatient) = (Cluster::with(claim("db")).await, keep_one());
     impatient.limits.snapshot = Duration::ZERO;
