@@ -110,6 +110,10 @@ fn faults(bug: Bug) -> &'static [&'static str] {
         | Bug::TrashEndsEarly
         | Bug::TrashIsNotFree
         | Bug::TrashMakesNoRoom
+        | Bug::HeldEntryEvicted
+        | Bug::SharedBlocksForgotten
+        | Bug::RollbackIgnoresAttachment
+        | Bug::PublishDuringRollback
         | Bug::OwnerIgnored => &[],
     }
 }
@@ -130,7 +134,7 @@ fn focus(bug: Bug) -> Option<&'static str> {
 const OF_PROCESSES: [Bug; 3] = [Bug::NoFsync, Bug::VoteNotPersisted, Bug::NoFence];
 
 /// The bugs that show only with a Linux server.
-const OF_LINUX: [Bug; 11] = [
+const OF_LINUX: [Bug; 15] = [
     Bug::UnansweredCutIsProof,
     Bug::CutExportReturns,
     Bug::OwnerIgnored,
@@ -142,6 +146,10 @@ const OF_LINUX: [Bug; 11] = [
     Bug::TrashEndsEarly,
     Bug::TrashIsNotFree,
     Bug::TrashMakesNoRoom,
+    Bug::HeldEntryEvicted,
+    Bug::SharedBlocksForgotten,
+    Bug::RollbackIgnoresAttachment,
+    Bug::PublishDuringRollback,
 ];
 
 /// The bugs of a mirrored pair.

@@ -4,10 +4,12 @@
 
 use std::sync::Arc;
 
+use backend::DEFAULT_TRASH_SECONDS;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use planted::Bug;
-use state_machine::{VolumeId, VolumeName, VolumePhase};
+use proto::operator::v1::{RollbackRequest, RollbackTarget};
+use state_machine::{SnapshotId, VolumeId, VolumeName, VolumePhase};
 
 use crate::appliance::{ApplianceKind, BLOCK_BYTES};
 use crate::clients::backups::POOL_BYTES;
@@ -27,7 +29,12 @@ type Story = fn(Arc<World>) -> BoxFuture<'static, ()>;
 
 const STORIES: &[(Bug, Story)] = &[
     (Bug::UndoAfterRestore, |world| restore_a_creation_into_a_full_pool(world).boxed()),
-    (Bug::TrashIsNotFree, |world| ask_for_the_room_of_old_entries(world).boxed()),
+    (Bug::TrashIsNotFree, |world| delete_more_than_the_pool_has(world, 0).boxed()),
+    (Bug::TrashMakesNoRoom, |world| delete_more_than_the_pool_has(world, 0).boxed()),
+    (Bug::HeldEntryEvicted, |world| delete_more_than_the_pool_has(world, DEFAULT_TRASH_SECONDS).boxed()),
+    (Bug::SharedBlocksForgotten, |world| rewrite_a_volume_after_each_snapshot(world).boxed()),
+    (Bug::RollbackIgnoresAttachment, |world| roll_back_an_attached_volume(world).boxed()),
+    (Bug::PublishDuringRollback, |world| publish_during_a_rollback(world).boxed()),
 ];
 
 /// The bugs that have a story.
@@ -42,8 +49,8 @@ pub fn play(name: &str) -> Option<Vec<Violation>> {
     Some(violations_of(ApplianceKind::Linux, story))
 }
 
-async fn start(world: &Arc<World>) -> Client {
-    world.use_empty_pool(SERVER, POOL_BYTES);
+async fn start(world: &Arc<World>, hold_seconds: u32) -> Client {
+    world.use_empty_pool(SERVER, POOL_BYTES, hold_seconds);
     start_with_node(world).await;
     spawn_world(world.clone().run_io());
     Client::new(world.clone(), 0)
@@ -73,6 +80,27 @@ impl Client {
         in_process(self::leader(&world).process, write).await.expect("the leader runs")
     }
 
+    async fn takes_snapshot(&mut self, name: &str, of: &str) -> bool {
+        let (name, of) = (name.to_owned(), id_of(of));
+        self.succeeds(|replica| async move { replica.create_snapshot(name, &of, None).await }).await
+    }
+
+    async fn attaches(&mut self, name: &str) -> bool {
+        let (id, node) = (id_of(name), self.world.nodes[NODE].id.clone());
+        self.succeeds(|replica| async move { replica.publish(&id, &node, true).await.map(drop) }).await
+    }
+
+    /// Creates the volume `disk` with a snapshot. Returns the request for its rollback.
+    async fn prepares_rollback(&mut self) -> RollbackRequest {
+        assert!(self.asks_for("disk", GIB).await && self.guest_writes("disk", GIB).await);
+        assert!(self.takes_snapshot("yesterday", "disk").await);
+        let snapshot_id =
+            SnapshotId::for_name(&VolumeName::parse("yesterday").expect("the name is valid")).to_string();
+        let target =
+            RollbackTarget { volume_id: id_of("disk").to_string(), snapshot_id, ..Default::default() };
+        RollbackRequest { volumes: vec![target], apply: true, ..Default::default() }
+    }
+
     async fn deletes(&mut self, name: &str) {
         let id = id_of(name);
         assert!(self.succeeds(|replica| async move { replica.delete_volume(&id).await }).await);
@@ -81,7 +109,7 @@ impl Client {
 
 /// The backup has caught the creation. A repetition would fail for good, as the pool has no room for the volume's record.
 async fn restore_a_creation_into_a_full_pool(world: Arc<World>) {
-    let mut client = start(&world).await;
+    let mut client = start(&world, DEFAULT_TRASH_SECONDS).await;
     assert!(client.asks_for("first", GIB).await);
     let is_creating = || {
         let phase = leader(&world).read_local(|state| Some(state.volume(&id_of("caught"))?.phase));
@@ -106,12 +134,46 @@ async fn restore_a_creation_into_a_full_pool(world: Arc<World>) {
     sleep_ms(AFTERMATH_MS).await;
 }
 
-/// The trash has more than half of the pool, and no volume has any.
-async fn ask_for_the_room_of_old_entries(world: Arc<World>) {
-    let mut client = start(&world).await;
-    for name in ["one", "two", "three", "four"] {
-        assert!(client.asks_for(name, 8 * GIB).await && client.guest_writes(name, 8 * GIB).await);
-        client.deletes(name).await;
+/// The pool has room for fewer than five of these volumes. Without a hold, each request fits.
+async fn delete_more_than_the_pool_has(world: Arc<World>, hold_seconds: u32) {
+    let (mut client, mut deleted) = (start(&world, hold_seconds).await, 0);
+    for name in (0..6).map(|number| format!("volume-{number}")) {
+        if client.asks_for(&name, 8 * GIB).await {
+            client.guest_writes(&name, 8 * GIB).await;
+            client.deletes(&name).await;
+            deleted += 1;
+        }
     }
-    client.asks_for("five", 8 * GIB).await;
+    assert!(deleted >= 2, "the trash is too small for the story");
+}
+
+/// The pool has room for the volume and two of its snapshots.
+async fn rewrite_a_volume_after_each_snapshot(world: Arc<World>) {
+    let mut client = start(&world, DEFAULT_TRASH_SECONDS).await;
+    assert!(client.asks_for("disk", 12 * GIB).await && client.guest_writes("disk", 12 * GIB).await);
+    for day in 0..3 {
+        let is_taken = client.takes_snapshot(&format!("day-{day}"), "disk").await;
+        assert!(is_taken || day == 2, "the snapshot of day {day} fits");
+        client.guest_writes("disk", 12 * GIB).await;
+    }
+}
+
+async fn roll_back_an_attached_volume(world: Arc<World>) {
+    let mut client = start(&world, DEFAULT_TRASH_SECONDS).await;
+    let asked = client.prepares_rollback().await;
+    assert!(client.attaches("disk").await);
+    assert!(client.ask_for_rollback(asked).await.is_some());
+}
+
+async fn publish_during_a_rollback(world: Arc<World>) {
+    let mut client = start(&world, DEFAULT_TRASH_SECONDS).await;
+    let (asked, mut attacher) = (client.prepares_rollback().await, Client::new(world.clone(), 1));
+    let publish = async {
+        until(&world, "the ledger has the rollback", FAST_POLL, || world.records().is_replacing).await;
+        world.appliances[SERVER].set_faults(|faults| faults.hangs = true);
+        attacher.attaches("disk").await;
+        assert!(world.records().is_replacing);
+        world.heal_appliance(SERVER);
+    };
+    futures::future::join(client.ask_for_rollback(asked), publish).await;
 }

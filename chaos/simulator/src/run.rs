@@ -199,6 +199,9 @@ fn start_people(world: &Arc<World>, chaos_ms: u64) -> Vec<(&'static str, Weak<()
     if has(Feature::Trash) {
         start("the undeleter", client(clients + 4).undelete_volumes().boxed());
     }
+    if has(Feature::Rollbacks) {
+        start("the operator of rollbacks", client(clients + 5).roll_vms_back(client(clients + 6)).boxed());
+    }
     if has(Feature::MixedVersions) {
         start("the upgrade", world.clone().upgrade(chaos_ms).boxed());
     }

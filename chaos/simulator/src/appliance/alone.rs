@@ -19,7 +19,7 @@ impl ApplianceModel {
     pub async fn start(kind: ApplianceKind) -> Self {
         let world = World::new(0, kind, Features::default());
         for on in world.servers() {
-            *world.server(on) = Server::new(2 * TOTAL_BYTES, 0);
+            *world.server(on) = Server::new(2 * TOTAL_BYTES, 0, backend::DEFAULT_TRASH_SECONDS);
             world.server(on).capacity_bytes = Some(TOTAL_BYTES);
             spawn_world(world.clone().supervise_server(on));
             while !world.server(on).is_serving() {

@@ -35,6 +35,8 @@ const LATE_EXECUTION_MS: u64 = 40_000;
 const TOTAL_BYTES: u64 = 1 << 44;
 /// Pools that promise more than they have, of a thousand.
 const OVERCOMMITTED_PER_MILLE: u64 = 200;
+/// A pool holds the entries of its trash for one of these times. The longest one outlasts a run, and so fills a small pool.
+const HOLDS_SECONDS: [u32; 5] = [0, 20, 45, 90, 86_400];
 
 /// What stores the volumes of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -70,12 +72,13 @@ impl ApplianceKind {
             let size_bytes = if is_small { crate::clients::backups::POOL_BYTES } else { TOTAL_BYTES };
             let overcommit_percent =
                 if random(|rng| rng.per_mille(OVERCOMMITTED_PER_MILLE)) { 50 } else { 0 };
+            let hold_seconds = HOLDS_SECONDS[random(|rng| rng.index(HOLDS_SECONDS.len()))];
             Appliance {
                 name: ApplianceName::parse(name).expect("the name is valid"),
                 is_linux,
                 pair: (pair == Some(on)).then(PairLink::default),
                 contents: Mutex::default(),
-                server: Mutex::new(Server::new(size_bytes, overcommit_percent)),
+                server: Mutex::new(Server::new(size_bytes, overcommit_percent, hold_seconds)),
             }
         };
         kinds.into_iter().enumerate().map(one).collect()

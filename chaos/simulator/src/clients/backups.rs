@@ -135,12 +135,16 @@ impl Client {
             .await;
         }
         for id in snapshots {
-            self.insist(|replica| {
-                let id = id.clone();
-                async move { replica.delete_snapshot(&id).await }
-            })
-            .await;
+            self.delete_snapshot(id).await;
         }
+    }
+
+    pub(crate) async fn delete_snapshot(&mut self, id: SnapshotId) {
+        self.insist(|replica| {
+            let id = id.clone();
+            async move { replica.delete_snapshot(&id).await }
+        })
+        .await;
     }
 
     /// Repeats a call until it succeeds.

@@ -130,6 +130,7 @@ impl Copier {
         call: impl Fn(Arc<Replica>) -> F,
         mut source: Option<Subject>,
     ) {
+        let is_copy = source.is_some();
         while !self.client.succeeds(&call).await {
             self.write_all();
             if self.client.rng.per_mille(UNDONE_PER_MILLE) || !self.client.faults_active() {
@@ -138,6 +139,12 @@ impl Copier {
             match source.take_if(|_| self.client.rng.per_mille(SOURCE_DELETED_PER_MILLE)) {
                 Some(source) => self.delete(&source).await,
                 None => self.client.pause().await,
+            }
+        }
+        let snapshot = if let Subject::Snapshot(id) = &subject { Some(id) } else { None };
+        if is_copy {
+            for volume in volumes.iter().cloned() {
+                self.client.world.value_copy(&CopySource { volume, snapshot: snapshot.cloned() });
             }
         }
         self.ready.insert(subject, volumes);

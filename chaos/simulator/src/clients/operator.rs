@@ -22,6 +22,7 @@ use crate::world::{REPLICAS, RunPhase, World, in_process, lock, spawn_world};
 const RELEASED_CLUSTER_VERSION: u32 = 8;
 /// The appliance that is added, closed and removed.
 pub(crate) const CHANGING_APPLIANCE: &str = "large";
+pub(crate) const OPERATOR: &str = "simulator";
 const COMMAND_LIMIT: Duration = Duration::from_secs(30);
 /// Between two attempts, and between two looks at the cluster, in ms.
 const RETRY_MS: u64 = 2_000;
@@ -32,6 +33,8 @@ const OWN_BACKUP_PER_MILLE: u64 = 600;
 const OWN_BACKUP_AGE_MS: u64 = 30_000;
 /// Losses of the ledger that wait for the recovery of a dead node, of a thousand. By chance the two hardly ever meet.
 const LOSS_IN_RECOVERY_PER_MILLE: u64 = 300;
+/// The same for a rollback of volumes.
+const LOSS_IN_ROLLBACK_PER_MILLE: u64 = 500;
 /// Single servers that are lost with the ledger but for their pool's disk, of a thousand.
 const LOST_MACHINE_PER_MILLE: u64 = 400;
 /// Pools that are full when the ledger is restored, of a thousand, and for how long at most, in ms. There, an operation of the backup
@@ -179,6 +182,11 @@ impl World {
                 goes_on = self.wait_up_to(POLL_MS).await;
             }
         }
+        if self.features.has(Feature::Rollbacks) && random(|rng| rng.per_mille(LOSS_IN_ROLLBACK_PER_MILLE)) {
+            while goes_on && !self.records().is_replacing {
+                goes_on = self.wait_up_to(POLL_MS).await;
+            }
+        }
         // The first machine that registers with the new ledger is the node, and that could be a clone.
         while goes_on && (!self.can_lose_replica() || (0..self.node_count).any(|node| self.is_cloned(node))) {
             goes_on = self.wait_up_to(POLL_MS).await;
@@ -284,13 +292,18 @@ impl World {
         }
     }
 
-    /// Takes a backup while the volume of a VM is being created or expanded. The regular backups seldom catch that.
+    /// Takes a backup while the volume of a VM is being created, expanded or rolled back. The regular backups seldom catch that.
     async fn back_up_in_an_operation(&self) -> Option<Vec<u8>> {
-        let is_changing = |volume: &Volume| {
-            matches!(
-                volume.phase,
-                VolumePhase::Creating { slot_was_free: true } | VolumePhase::Expanding { .. }
-            ) && self.is_of_a_vm(&volume.id)
+        let waits_for_rollback =
+            self.features.has(Feature::Rollbacks) && random(|rng| rng.per_mille(LOSS_IN_ROLLBACK_PER_MILLE));
+        let is_changing = |volume: &Volume| match volume.phase {
+            VolumePhase::Replacing { .. } => true,
+            VolumePhase::Creating { slot_was_free: true } | VolumePhase::Expanding { .. } => {
+                !waits_for_rollback && self.is_of_a_vm(&volume.id)
+            }
+            VolumePhase::Creating { slot_was_free: false } | VolumePhase::Ready | VolumePhase::Deleting => {
+                false
+            }
         };
         let is_moment = || {
             let leader = self.leader().and_then(|host| self.replica(host));
@@ -332,9 +345,8 @@ impl World {
             let name = only.filter(|on| self.is_listed(*on)).map(|on| self.appliances[on].name.to_string());
             let (appliance, data) = (name.unwrap_or_default(), self.objects().to_json());
             let asked = TakeInPart { apply: true, rebuild: true, drop_deleted: true, appliance, data };
-            let run = |leader: Arc<Replica>| async move {
-                leader.core.import(asked, "simulator", deadline()).await
-            };
+            let run =
+                |leader: Arc<Replica>| async move { leader.core.import(asked, OPERATOR, deadline()).await };
             let Ok(reply) = interrupt(&mut interruptions, self.command("rebuild", run)).await else {
                 continue;
             };

@@ -147,8 +147,11 @@ impl Replica {
             Source::Volume(id) => of_volume(id.as_str()),
             Source::Snapshot(id) => of_snapshot(&id.to_string()),
         });
-        let created =
-            self.csi().create(request).await.inspect_err(|status| self.world.judge_refusal(status))?;
+        let created = self
+            .csi()
+            .create(request)
+            .await
+            .inspect_err(|status| self.world.judge_refusal(status, size_bytes))?;
         let v1::Volume { volume_id, volume_context: context, .. } = created;
         let id = VolumeId::parse(&volume_id).expect("the response has an ID");
         self.world
@@ -233,7 +236,12 @@ impl Replica {
     ) -> Result<(), Status> {
         let share = reserved_percent.map(|share| share.to_string());
         let class = share.as_deref().map(|share| ("reservedPercent", share));
-        self.csi().snapshot_with(&name, of.as_str(), class.as_slice()).await.map(drop)
+        let taken = self.csi().snapshot_with(&name, of.as_str(), class.as_slice()).await;
+        let volume = self.world.objects().volume(of);
+        if let (Err(status), Some(volume)) = (&taken, volume) {
+            self.world.judge_refusal(status, volume.size_bytes);
+        }
+        taken.map(drop)
     }
 
     pub(crate) async fn create_group(&self, name: String, of: Vec<String>) -> Result<(), Status> {

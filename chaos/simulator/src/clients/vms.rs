@@ -61,8 +61,10 @@ type Outcome<T> = Result<T, Failure>;
 
 pub(crate) struct Volume {
     pub(crate) id: VolumeId,
-    shared: bool,
-    size_bytes: u64,
+    pub(crate) shared: bool,
+    pub(crate) size_bytes: u64,
+    /// See [`Claim::pool`].
+    pub(crate) pool: Option<usize>,
 }
 
 /// How a migration proceeds.
@@ -104,12 +106,21 @@ impl Client {
 
     /// A new volume, which this client uses from now on.
     pub(crate) fn next_volume(&mut self) -> Option<Volume> {
+        let id = self.next_id()?;
+        let size_bytes = self.rng.between(1, 4) * GIBIBYTE;
+        self.world.set_client_volume(self.number, &id);
+        Some(Volume { id, shared: self.rng.per_mille(800), size_bytes, pool: None })
+    }
+
+    /// A new, small volume in this pool, which other clients leave alone.
+    pub(crate) fn next_disk(&mut self, pool: usize) -> Option<Volume> {
+        Some(Volume { id: self.next_id()?, shared: true, size_bytes: GIBIBYTE, pool: Some(pool) })
+    }
+
+    pub(crate) fn next_id(&mut self) -> Option<VolumeId> {
         let (number, volumes) = (self.number, self.volumes);
         self.volumes += 1;
-        let id = VolumeId::parse(&format!("pvc-00000000-0000-4000-{number:04}-{volumes:012}")).ok()?;
-        let size_bytes = self.rng.between(1, 4) * GIBIBYTE;
-        self.world.set_client_volume(number, &id);
-        Some(Volume { id, shared: self.rng.per_mille(800), size_bytes })
+        VolumeId::parse(&format!("pvc-00000000-0000-4000-{number:04}-{volumes:012}")).ok()
     }
 
     /// Deletes a volume right after its creation. This shows the effects of delayed commands.
@@ -306,13 +317,12 @@ impl Client {
     }
 
     pub(crate) async fn create(&mut self, volume: &Volume) -> bool {
-        let Volume { id, shared, size_bytes } = volume;
-        let (size_bytes, shared) = (*size_bytes, *shared);
+        let &Volume { ref id, shared, size_bytes, pool } = volume;
         let request = Request::Create { volume: id.to_string(), size_bytes, shared };
         loop {
             let id = id.clone();
             let serve = move |replica: Arc<Replica>| async move {
-                replica.create_volume(Claim::new(id.to_string(), size_bytes, shared)).await
+                replica.create_volume(Claim { pool, ..Claim::new(id.to_string(), size_bytes, shared) }).await
             };
             match self.call(request.clone(), serve, |()| Answer::Ok).await {
                 Ok(()) => return true,
@@ -329,7 +339,7 @@ impl Client {
         }
     }
 
-    async fn delete(&mut self, volume: &Volume) {
+    pub(crate) async fn delete(&mut self, volume: &Volume) {
         let request = Request::Delete { volume: volume.id.to_string() };
         loop {
             let id = volume.id.clone();
@@ -369,7 +379,7 @@ impl Client {
         self.call(request, serve, |published| Answer::Published(published.context.clone())).await
     }
 
-    async fn expand(&mut self, volume: &mut Volume) {
+    pub(crate) async fn expand(&mut self, volume: &mut Volume) {
         let (size_bytes, _active) = (volume.size_bytes + GIBIBYTE, self.world.during(Feature::Growth));
         let request = Request::Expand { volume: volume.id.to_string(), size_bytes };
         for _ in 0..MAX_ATTEMPTS {

@@ -33,10 +33,12 @@ pub(crate) enum Feature {
     MixedVersions,
     /// An operator undeletes a volume. One pool is small, so its trash has to make room.
     Trash,
+    /// From the snapshots of a VM's disks until they have gone back to them.
+    Rollbacks,
 }
 
 /// Each with its name, and how many of a thousand seeds have it, if their appliances can.
-const FEATURES: [(Feature, &str, u64); 13] = [
+const FEATURES: [(Feature, &str, u64); 14] = [
     (Feature::ListOfAppliances, "list of appliances", 600),
     (Feature::Pair, "pair", 350),
     (Feature::DeadNodes, "dead nodes", 500),
@@ -50,6 +52,7 @@ const FEATURES: [(Feature, &str, u64); 13] = [
     (Feature::RestoredPool, "restored pool", 500),
     (Feature::MixedVersions, "mixed versions", 300),
     (Feature::Trash, "trash", 400),
+    (Feature::Rollbacks, "rollbacks", 400),
 ];
 
 /// The names of two features.
@@ -91,6 +94,7 @@ impl Feature {
             | Self::Preallocation
             | Self::Backups
             | Self::Trash
+            | Self::Rollbacks
             | Self::RestoredLedger
             | Self::RestoredPool => kind.has_linux(),
         }

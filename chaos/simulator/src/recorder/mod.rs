@@ -15,12 +15,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bincode::Options;
 use state_machine::{
     ApplianceName, AttachmentPhase, Command, CutReason, Generation, Migration, MigrationId, MigrationOutcome,
-    MigrationPhase, NodeId, Pair, Response, State, Volume, VolumeId,
+    MigrationPhase, NodeId, Pair, Response, State, Volume, VolumeId, VolumePhase,
 };
 use storage::LogId;
 
 use super::runtime::now_micros;
 use super::world::REPLICAS;
+use crate::clients::rollbacks::Awaited;
 use invariants::history::{CommittedEntry, History, LedgerFact, StateHash, Transition};
 use lost_ledger::LostLedger;
 use situations::Situation;
@@ -116,6 +117,10 @@ pub(crate) struct Recorder {
     pub(crate) pairs: BTreeMap<ApplianceName, Pair>,
     pub(crate) has_recovery: bool,
     pub(crate) is_importing: bool,
+    /// Also of the ledger: its version, and whether it has a rollback of volumes.
+    pub(crate) cluster_version: u32,
+    pub(crate) is_replacing: bool,
+    pub(crate) awaited_rollback: Option<Awaited>,
     /// The attachments that any ledger has revoked.
     pub(crate) revoked: BTreeSet<Generation>,
     /// The expendable snapshots of a volume that is not written.
@@ -249,7 +254,21 @@ impl Recorder {
         self.pairs = state.appliances().filter_map(|(name, one)| Some((name.clone(), one.pair?))).collect();
         (self.has_recovery, self.is_importing) =
             (!state.dead_nodes().recoveries.is_empty(), state.is_importing());
+        self.cluster_version = state.cluster_version();
+        self.observe_rollbacks(state);
         self.observe(state);
+    }
+
+    /// I26: the ledger has no attachment of a volume that is being rolled back. The server would refuse one of the two.
+    fn observe_rollbacks(&mut self, state: &State) {
+        self.is_replacing = false;
+        for volume in state.volumes().values().filter(|it| matches!(it.phase, VolumePhase::Replacing { .. }))
+        {
+            self.is_replacing = true;
+            if !volume.attachments.is_empty() {
+                self.add_violation("I26", format!("{} is attached during its rollback", volume.id));
+            }
+        }
     }
 
     fn record_committed(&mut self, term: u64) {

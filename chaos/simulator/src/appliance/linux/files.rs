@@ -2,11 +2,11 @@
 //! (`fs/xfs/xfs_log_cil.c`). Files share blocks until one is written (`xfs_reflink.c`). The blocks of a removed file are freed in
 //! the background, or when a write finds no others (`xfs_icache.c`). Only the images' blocks take space.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use crate::runtime::random;
@@ -21,6 +21,23 @@ pub(super) struct Space {
     used_bytes: AtomicU64,
     /// The part of the used space that no file has any more.
     unreferenced_bytes: AtomicU64,
+    addresses: Mutex<Addresses>,
+}
+
+/// In blocks. The lowest free one is used first, so that an outdated list of a file's blocks soon names another file's.
+#[derive(Debug, Default)]
+struct Addresses {
+    freed: BTreeSet<usize>,
+    first_unused: usize,
+}
+
+impl Addresses {
+    fn take(&mut self) -> usize {
+        self.freed.pop_first().unwrap_or_else(|| {
+            self.first_unused += 1;
+            self.first_unused - 1
+        })
+    }
 }
 
 impl Space {
@@ -30,6 +47,23 @@ impl Space {
 
     pub(super) fn free_bytes(&self) -> u64 {
         self.size_bytes - self.used_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn unreferenced_bytes(&self) -> u64 {
+        self.unreferenced_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Counts each block of these files once.
+    pub(super) fn distinct_bytes<'a>(&self, files: impl Iterator<Item = &'a File>) -> u64 {
+        let (mut is_seen, mut bytes) = (vec![false; lock(&self.addresses).first_unused], 0);
+        for file in files {
+            for block in file.content().blocks.values() {
+                if !std::mem::replace(&mut is_seen[block.address], true) {
+                    bytes += BLOCK_BYTES;
+                }
+            }
+        }
+        bytes
     }
 
     pub(super) fn free_unreferenced(&self) {
@@ -44,16 +78,28 @@ impl Space {
             return Err(rustix::io::Errno::NOSPC.into());
         }
         self.used_bytes.fetch_add(BLOCK_BYTES, Ordering::Relaxed);
-        Ok(Arc::new(Block(self.clone())))
+        Ok(Arc::new(Block { space: self.clone(), address: lock(&self.addresses).take() }))
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Block(Arc<Space>);
+pub(super) struct Block {
+    space: Arc<Space>,
+    address: usize,
+}
+
+impl Block {
+    /// Its bytes on the disk.
+    pub(super) fn range(&self) -> Range<u64> {
+        let start = self.address as u64 * BLOCK_BYTES;
+        start..start + BLOCK_BYTES
+    }
+}
 
 impl Drop for Block {
     fn drop(&mut self) {
-        self.0.unreferenced_bytes.fetch_add(BLOCK_BYTES, Ordering::Relaxed);
+        self.space.unreferenced_bytes.fetch_add(BLOCK_BYTES, Ordering::Relaxed);
+        lock(&self.space.addresses).freed.insert(self.address);
     }
 }
 
@@ -70,8 +116,10 @@ pub(super) struct Content {
     pub(super) blocks: BTreeMap<u64, Arc<Block>>,
     /// The data of an image: the number of each write that it has got.
     pub(super) writes: Vec<u64>,
-    /// A VM has written to this very image.
-    pub(super) is_used: bool,
+    /// A VM has written to this very image, or a user has got it as a copy.
+    pub(super) is_valuable: bool,
+    /// The inode of the entry of the trash that it is a copy of.
+    pub(super) copied_entry: Option<u64>,
 }
 
 /// The state of a file's `flock`.
@@ -89,11 +137,33 @@ pub(super) struct File {
     space: Arc<Space>,
     content: Mutex<Content>,
     pub(super) flock: Mutex<Flock>,
+    times_of_entry: OnceLock<Option<(u64, u64)>>,
 }
 
 impl File {
+    fn new(inode: u64, space: Arc<Space>, content: Content) -> Arc<Self> {
+        let content = Mutex::new(content);
+        Arc::new(Self { inode, space, content, flock: Mutex::default(), times_of_entry: OnceLock::new() })
+    }
+
     pub(super) fn content(&self) -> MutexGuard<'_, Content> {
         lock(&self.content)
+    }
+
+    /// Of the record of an entry of the trash: its deletion in ms since 1970, and the seconds for which it is kept. Such a record
+    /// is replaced, and never overwritten.
+    pub(super) fn times_of_entry(&self) -> Option<(u64, u64)> {
+        *self.times_of_entry.get_or_init(|| {
+            let record: serde_json::Value = serde_json::from_slice(&self.content().bytes).ok()?;
+            record["deleted_at_ms"].as_u64().zip(record["keep_seconds"].as_u64())
+        })
+    }
+
+    /// The free space that rewriting it whole would take.
+    pub(super) fn unowned_bytes(&self) -> u64 {
+        let content = self.content();
+        let own = content.blocks.values().filter(|block| Arc::strong_count(block) == 1);
+        content.size_bytes.saturating_sub(own.count() as u64 * BLOCK_BYTES)
     }
 
     /// Gives the file a block of its own at this position.
@@ -178,8 +248,11 @@ impl Files {
     pub(super) fn new_file(&mut self, bytes: &[u8], size_bytes: u64) -> Arc<File> {
         self.last_inode += 1;
         let (bytes, modified_at) = (bytes.to_vec(), tasks::since_1970());
-        let content = Mutex::new(Content { size_bytes, modified_at, bytes, ..Content::default() });
-        Arc::new(File { inode: self.last_inode, space: self.space.clone(), content, flock: Mutex::default() })
+        File::new(
+            self.last_inode,
+            self.space.clone(),
+            Content { size_bytes, modified_at, bytes, ..Content::default() },
+        )
     }
 
     fn change(&mut self, changes: impl IntoIterator<Item = (String, Option<Entry>)>) {
@@ -230,6 +303,12 @@ impl Files {
         let top = self.entry(parent_of(to)).and(self.entry(from))?;
         if below(&self.names, to).next().is_some() {
             return Err(ErrorKind::DirectoryNotEmpty.into());
+        }
+        // As rename(2) does with two names of one file.
+        if let (Entry::File(file), Some(Entry::File(other))) = (top, self.names.get(to))
+            && Arc::ptr_eq(file, other)
+        {
+            return Ok(());
         }
         let tree = below(&self.names, from).map(|(rest, entry)| (format!("/{rest}"), entry));
         let moves = tree.chain([(String::new(), top)]).flat_map(|(rest, entry)| {
@@ -288,8 +367,7 @@ impl Files {
                     let allocate = || space.allocate().expect("the original has room for it");
                     *block = blocks.entry(Arc::as_ptr(block)).or_insert_with(allocate).clone();
                 }
-                let (content, flock) = (Mutex::new(content), Mutex::default());
-                Arc::new(File { inode: file.inode, space: space.clone(), content, flock })
+                File::new(file.inode, space.clone(), content)
             });
             *file = copied.clone();
         }

@@ -11,19 +11,23 @@ use std::time::{Duration, UNIX_EPOCH};
 use backend::BlockPage;
 use state_machine::{AppliancePath, VolumeId};
 use storage_server::system::{
-    Disk, Estimate, Held, Hold, ImageCopy, Naming, Preallocator, Store, Stored, Survey, TargetIo, Turn, Usage,
+    Disk, Estimate, Held, Hold, ImageCopy, Naming, Placed, Preallocator, Store, Stored, Survey, TargetIo,
+    Turn, Usage,
 };
 
 use super::POOL;
 use super::files::{BLOCK_BYTES, Content, Entry, File, below};
 use super::process::{OnDrop, POLL, Process, text};
-use crate::runtime::{block_for, now_micros, random};
+use super::trash::TRASH;
+use crate::runtime::{block_for, block_for_ms, now_micros, random};
 use crate::world::lock;
 
 /// Durations in ms: of a piece of a preallocation, of a copy, and of the removal of a fragmented image.
 const PIECE_MS: (u64, u64) = (2, 20);
 const COPY_MS: (u64, u64) = (1, 500);
 const SLOW_REMOVAL_MS: (u64, u64) = (1_500, 5_000);
+/// How long it takes to read where an image has its blocks, in ms.
+const PLACES_MS: (u64, u64) = (0, 20);
 const FRAGMENTED_PER_MILLE: u64 = 150;
 /// How long an image is kept free for a change that was refused.
 const RIGHT_OF_WAY_US: u64 = 2_000_000;
@@ -38,6 +42,11 @@ fn stored(file: &File) -> Stored {
         device: 0,
         modified_at: Some(UNIX_EPOCH + content.modified_at),
     }
+}
+
+fn placed(file: &File) -> Placed {
+    let ranges = file.content().blocks.values().map(|block| block.range()).collect();
+    Placed { stored: stored(file), ranges }
 }
 
 /// `None` while a copy has the lock.
@@ -104,6 +113,7 @@ struct Reflink {
     process: Process,
     source: Arc<File>,
     copy: Arc<File>,
+    is_of_entry: bool,
 }
 
 impl ImageCopy for Reflink {
@@ -120,6 +130,7 @@ impl ImageCopy for Reflink {
         Ok(Box::new(Capture {
             source: Locked::wait_for(&self.process, self.source.clone())?,
             copy: &self.copy,
+            copied_entry: self.is_of_entry.then_some(self.source.inode),
         }))
     }
 
@@ -129,6 +140,10 @@ impl ImageCopy for Reflink {
 
     fn stored(&self) -> io::Result<Stored> {
         Ok(stored(&self.copy))
+    }
+
+    fn placed(&self) -> io::Result<Placed> {
+        Ok(placed(&self.copy))
     }
 
     fn grow(&self, size_bytes: u64) -> io::Result<()> {
@@ -145,11 +160,16 @@ impl ImageCopy for Reflink {
 struct Capture<'a> {
     source: Locked,
     copy: &'a File,
+    copied_entry: Option<u64>,
 }
 
 impl Turn for Capture<'_> {
     fn capture(self: Box<Self>) -> io::Result<()> {
-        *self.copy.content() = Content { is_used: false, ..self.source.file.content().clone() };
+        *self.copy.content() = Content {
+            is_valuable: false,
+            copied_entry: self.copied_entry,
+            ..self.source.file.content().clone()
+        };
         Ok(())
     }
 }
@@ -219,6 +239,14 @@ impl Store for Process {
         Ok(own.count() as u64 * BLOCK_BYTES)
     }
 
+    fn placed(&self, path: &Path, check: &dyn Fn() -> io::Result<()>) -> io::Result<Placed> {
+        check()?;
+        let found = placed(&*self.file(path)?);
+        // The image may be removed meanwhile, and its blocks used again.
+        block_for_ms(PLACES_MS);
+        Ok(found)
+    }
+
     fn holdings(&self, images: &[&Path]) -> io::Result<Held> {
         let mut holders: BTreeMap<_, (usize, Vec<usize>, BTreeSet<u64>)> = BTreeMap::new();
         for (position, path) in images.iter().enumerate() {
@@ -244,9 +272,6 @@ impl Store for Process {
     /// Only the removal of a volume is slow, and not while the guard may wait for it.
     fn remove(&self, path: &Path) -> io::Result<()> {
         let is_volume = text(path).starts_with(super::VOLUMES) && self.file(path).is_ok();
-        if let Ok(file) = self.file(path) {
-            self.world.judge_removal(self.on, text(path), &file);
-        }
         self.change(Naming::RemoveFile(path))?;
         self.commit(path)?;
         if is_volume
@@ -287,9 +312,10 @@ impl Store for Process {
     }
 
     fn begin_copy(&self, source: &Path) -> io::Result<Box<dyn ImageCopy>> {
+        let is_of_entry = source.starts_with(TRASH);
         let (source, copy) =
             self.alter(source, |files, path| Ok((files.file(path)?, files.new_file(&[], 0))))?;
-        Ok(Box::new(Reflink { process: self.clone(), source, copy }))
+        Ok(Box::new(Reflink { process: self.clone(), source, copy, is_of_entry }))
     }
 
     fn differences(&self, _: &Path, _: Option<&Path>, _: u64) -> io::Result<BlockPage> {

@@ -42,6 +42,7 @@ const POLL_MS: u64 = 100;
 pub(crate) struct Server {
     pool: Files,
     overcommit_percent: u32,
+    trash_hold_seconds: u32,
     pub(super) capacity_bytes: Option<u64>,
     /// Of each server of a pair.
     system_disks: [Files; 2],
@@ -70,8 +71,7 @@ pub(crate) struct Server {
     delayed_at: u64,
     unguarded_at: u64,
     preallocated_at: Option<u64>,
-    /// When volumes and snapshots alone last left little room, in microseconds.
-    crowded_at: Option<u64>,
+    notes: trash::Notes,
     /// A copy of the pool waits to replace it.
     is_rollback_pending: bool,
     /// Until then, in microseconds, a new record has room only while the pool has given up a piece of its ballast.
@@ -80,16 +80,27 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    pub(super) fn new(size_bytes: u64, overcommit_percent: u32) -> Self {
+    pub(super) fn new(size_bytes: u64, overcommit_percent: u32, trash_hold_seconds: u32) -> Self {
         let system_disks = [system_disk(), system_disk()];
-        Self { pool: Files::new(POOL, size_bytes), overcommit_percent, system_disks, ..Self::default() }
+        Self {
+            pool: Files::new(POOL, size_bytes),
+            overcommit_percent,
+            trash_hold_seconds,
+            system_disks,
+            ..Self::default()
+        }
+    }
+
+    fn is_small(&self) -> bool {
+        self.capacity_bytes.unwrap_or(self.pool.space.size_bytes()) < super::TOTAL_BYTES
     }
 
     fn config(&self) -> ServerConfig {
-        let Self { overcommit_percent, capacity_bytes, .. } = *self;
+        let Self { overcommit_percent, trash_hold_seconds, capacity_bytes, .. } = *self;
         ServerConfig {
             directory: POOL.into(),
             overcommit_percent,
+            trash_hold_seconds,
             capacity_bytes,
             // The pool's checks would otherwise report on the machine that runs the simulator.
             simulated_nvmet: Some(target::ROOT.into()),
@@ -126,8 +137,8 @@ impl World {
     }
 
     /// Before the server starts: a pool without overcommitment, in place of the one that the seed has drawn.
-    pub(crate) fn use_empty_pool(&self, on: usize, size_bytes: u64) {
-        *self.server(on) = Server::new(size_bytes, 0);
+    pub(crate) fn use_empty_pool(&self, on: usize, size_bytes: u64, trash_hold_seconds: u32) {
+        *self.server(on) = Server::new(size_bytes, 0, trash_hold_seconds);
     }
 
     /// Starts the service whenever it does not run, as long as the server is on.

@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use storage_server::system::{self, Disk, Draft, FileSystem, Hold, Naming, System, Unsynced};
 
 use super::files::{Entry, File, Files, names_in};
-use super::{POOL, Server};
+use super::{POOL, Server, VOLUMES};
 use crate::recorder::situations::Situation;
 use crate::runtime::{ProcessId, block_for, block_for_ms, has_ended, kill, now_micros, random};
 use crate::world::{World, lock};
@@ -182,7 +182,16 @@ impl Disk for Process {
                     files.replace(path, Entry::File(file))
                 })
             }
-            Naming::Rename { from, to } => self.alter(from, |files, from| files.rename(from, text(to))),
+            Naming::Rename { from, to } => {
+                drop(self.step()?);
+                if to.starts_with(VOLUMES)
+                    && let Ok(file) = self.file(from)
+                {
+                    self.world.judge_swap(self.on, text(to), &file);
+                }
+                self.world.judge_removal(self.on, text(to));
+                self.server()?.files_of(text(from)).rename(text(from), text(to))
+            }
             Naming::HardLink { file, link } => {
                 self.alter(link, |files, link| files.add(link, files.entry(text(file))?.clone()))
             }
@@ -190,7 +199,9 @@ impl Disk for Process {
                 self.alter(link, |files, link| files.add(link, Entry::Link(text(target).to_owned())))
             }
             Naming::RemoveFile(path) | Naming::RemoveTree(path) => {
-                self.step().map(|mut server| server.files_of(text(path)).remove_tree(text(path)))
+                drop(self.step()?);
+                self.world.judge_removal(self.on, text(path));
+                self.server().map(|mut server| server.files_of(text(path)).remove_tree(text(path)))
             }
         }
     }

@@ -53,6 +53,10 @@ impl Target {
         self.files.get(self.offered.get(export)?).cloned()
     }
 
+    pub(super) fn has_open(&self, file: &Arc<File>) -> bool {
+        self.files.values().any(|open| Arc::ptr_eq(open, file))
+    }
+
     /// Leaves the port and the hosts. Returns what was offered.
     pub(super) fn remove_subsystems(&mut self) -> Vec<ExportId> {
         self.items.retain(|path, _| !path.contains("/subsystems/"));

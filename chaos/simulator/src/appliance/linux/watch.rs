@@ -21,7 +21,7 @@ const GUARD_RECOVERY_US: u64 = 2_000_000;
 const PIECE_INTERVAL_US: u64 = 500_000;
 
 impl Server {
-    fn image(&self, CopySource { volume, snapshot }: &CopySource) -> Option<Arc<File>> {
+    pub(super) fn image(&self, CopySource { volume, snapshot }: &CopySource) -> Option<Arc<File>> {
         let directory =
             snapshot.as_ref().map_or(VOLUMES.to_owned(), |id| format!("{RECORDS}/snapshots/{id}"));
         self.pool.file(&format!("{directory}/{volume}.img")).ok()
@@ -98,9 +98,9 @@ impl World {
     /// What the file system does in the background, and what only the course of time shows.
     pub(crate) fn step_server(&self, on: usize) {
         let (is_hung, is_short) = (self.is_disk_hung(on), self.is_pool_short(on));
+        self.note_space(on);
         let mut server = self.server(on);
         server.pool.space.free_unreferenced();
-        server.note_crowding();
         if is_hung || server.service.is_none() {
             server.unguarded_at = now_micros();
         }
@@ -129,7 +129,7 @@ impl World {
         let blocks = file.content().size_bytes / BLOCK_BYTES;
         if file.own_block(position.unwrap_or_else(|| random(|rng| rng.below(blocks)))).is_ok() {
             file.content().writes.push(number);
-            file.content().is_used |= generation.is_some();
+            file.content().is_valuable |= generation.is_some();
             return true;
         }
         let is_unguarded = server.service.is_none() || now_micros() - server.unguarded_at < GUARD_RECOVERY_US;
@@ -143,6 +143,7 @@ impl World {
 
     /// Adds to the history what the pool has gained or lost since the last time.
     pub(super) fn observe_pool(&self, on: usize) {
+        self.note_space(on);
         let mut server = self.server(on);
         let after = server.present_objects();
         let before = std::mem::replace(&mut server.objects, after.clone());
@@ -176,6 +177,7 @@ impl World {
 
     pub(super) fn export_begins(&self, ExportId { volume, generation }: &ExportId) {
         self.record_export(volume, *generation, Export::Offered);
+        self.judge_export(volume);
     }
 
     /// Returns whether a VM was writing through it.
