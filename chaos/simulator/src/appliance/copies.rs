@@ -40,6 +40,7 @@ impl Contents {
             id: id.clone(),
             content: content_of(disks),
             data_bytes: disks.keys().map(|volume| (volume.clone(), 0)).collect(),
+            frees_bytes: BTreeMap::new(),
             path: id.to_string(),
             reserved_percent: None,
             is_given_up: false,

@@ -171,7 +171,7 @@ impl Inner {
                 Kind::Pod => objects.extend(vm.pods.iter().map(|pod| launcher(volume, vm, pod))),
                 Kind::Vmi => objects.push(instance(volume, vm)),
                 Kind::Vmim => objects.extend(vm.migrations.iter().map(|one| migration(volume, one))),
-                Kind::Node | Kind::PersistentVolume | Kind::Claim | Kind::KubeVirt | Kind::Namespace => {}
+                _ => unreachable!("{kind:?} has no simulated watch"),
             }
         }
         let now = SimInstant::now();
