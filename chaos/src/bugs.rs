@@ -119,16 +119,12 @@ fn faults(bug: Bug) -> &'static [&'static str] {
 }
 
 /// The features and faults of the first seeds, for a bug that few ordinary seeds expose.
-fn focus(bug: Bug) -> Option<&'static str> {
-    match bug {
-        // The server has to list its connections, and then be slow to confirm the cut.
-        Bug::PodDeletedBeforeCut => Some(
-            "--feature dead-nodes --fault node-frozen --fault appliance-hangs --fault appliance-hangs \
-             --fault appliance-hangs --fault watch-stuck --fault message-twice",
-        ),
-        _ => None,
-    }
-}
+const FOCUS: [(Bug, &str); 1] = [(
+    // The server has to list its connections, and then be slow to confirm the cut.
+    Bug::PodDeletedBeforeCut,
+    "--feature dead-nodes --fault node-frozen --fault appliance-hangs --fault appliance-hangs \
+     --fault appliance-hangs --fault watch-stuck --fault message-twice",
+)];
 
 /// The bugs in code for which the simulator has a model: sled's log, and the scripts for RouterOS.
 const OF_PROCESSES: [Bug; 3] = [Bug::NoFsync, Bug::VoteNotPersisted, Bug::NoFence];
@@ -300,7 +296,7 @@ fn searches(bug: Bug, arguments: &Arguments) -> Vec<Search> {
     if simulator::exposures::bugs().any(|exposed| exposed == bug) {
         searches.extend(simulation(&format!("sim --bug {0} --story-of {0}", bug.name()), SEED_LIMIT_S));
     }
-    if let Some(focus) = focus(bug) {
+    if let Some((_, focus)) = FOCUS.iter().find(|(rare, _)| *rare == bug) {
         let seeds = seeds.min(FOCUSED_SEEDS);
         searches.extend(simulation(&format!("{} {focus}", with_seeds(seeds)), seeds * SEED_LIMIT_S));
     }

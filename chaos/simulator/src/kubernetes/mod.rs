@@ -171,7 +171,16 @@ impl Inner {
                 Kind::Pod => objects.extend(vm.pods.iter().map(|pod| launcher(volume, vm, pod))),
                 Kind::Vmi => objects.push(instance(volume, vm)),
                 Kind::Vmim => objects.extend(vm.migrations.iter().map(|one| migration(volume, one))),
-                _ => unreachable!("{kind:?} has no simulated watch"),
+                Kind::Node
+                | Kind::PersistentVolume
+                | Kind::Claim
+                | Kind::KubeVirt
+                | Kind::Namespace
+                | Kind::Vm
+                | Kind::Snapshot
+                | Kind::SnapshotContent
+                | Kind::VmSnapshot
+                | Kind::Schedule => {}
             }
         }
         let now = SimInstant::now();
