@@ -49,6 +49,8 @@ impl TemporaryPool {
         let config = ServerConfig {
             directory: directory.path().canonicalize()?,
             capacity_bytes: Some(bytes),
+            // For `bench trash`, in which each creation removes an entry.
+            trash_hold_seconds: 0,
             simulated_nvmet: Some(memory.path().join("target")),
             ..ServerConfig::default()
         };

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use appliance::{DiskSpec, Remedy};
+use appliance::Remedy;
 use types::{SnapshotId, VolumeId};
 
 use super::Pool;
@@ -78,11 +78,11 @@ impl Pool {
 
     /// After an attachment: the trash makes room for what the volume may write. That never fails the attachment. At the
     /// deadline this returns, and the work goes on.
-    pub(super) fn make_room_for_attachment(&self, spec: &DiskSpec, deadline: tokio::time::Instant) {
-        if !self.space.may_lack_room_for(spec.size.bytes()).unwrap_or(true) {
+    pub(super) fn make_room_for_attachment(&self, volume: &VolumeId, deadline: tokio::time::Instant) {
+        if !self.space.may_lack_room_for(volume).unwrap_or(true) {
             return;
         }
-        let (space, volume) = (self.space.clone(), spec.volume.clone());
+        let (space, volume) = (self.space.clone(), volume.clone());
         let make_room = move || {
             if let Err(error) = space.make_room_for_attachment(&volume) {
                 tracing::warn!(%volume, %error, "the trash cannot make room for an attached volume");

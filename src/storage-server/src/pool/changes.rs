@@ -107,7 +107,7 @@ impl Pool {
         let deadline = tasks::now() + ATTACHMENTS_WAIT;
         for ((_, change), result) in changes.iter().zip(&results) {
             if let (Change::Attach(spec, _), Ok(None)) = (change, result) {
-                self.make_room_for_attachment(spec, deadline);
+                self.make_room_for_attachment(&spec.volume, deadline);
             }
         }
         Ok(results)

@@ -26,6 +26,7 @@ fn snapshot(name: &str, volume: &str) -> SnapshotSpec {
         volumes: [VolumeId::parse(volume).unwrap()].into(),
         reserved_percent: None,
         taken_at_ms: None,
+        requester: Default::default(),
     }
 }
 
@@ -537,7 +538,11 @@ fn shared_blocks_do_not_make_the_pool_look_larger() {
     let Mounted(machine) = &Mounted::new("xfs");
     let pool = machine.open_filled(48 * MIB);
     let taken = (0..20)
-        .take_while(|number| pool.capacity().and(take(&pool, &format!("s{number}"), "pvc-1")).is_ok())
+        .take_while(|number| {
+            // So that no two snapshots share a block, and only the last one shares with the volume.
+            super::helpers::write_all(machine, "pvc-1").unwrap();
+            pool.capacity().and(take(&pool, &format!("s{number}"), "pvc-1")).is_ok()
+        })
         .count();
     let refused = take(&pool, "last", "pvc-1");
     assert!(
@@ -587,7 +592,7 @@ fn a_clone_is_one_moment_of_a_volume_that_is_written_and_shares_its_blocks() {
                 pool.capacity().unwrap().writable_bytes + SIZE_BYTES / 2 > writable,
                 "{file_system}: the data was copied"
             );
-            remove(&pool, "pvc-2");
+            super::trash::discard(&pool, "pvc-2", Some(0));
         };
         (0..PLACES).for_each(|_| write());
         thread::scope(|scope| {

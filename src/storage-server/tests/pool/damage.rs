@@ -23,7 +23,10 @@ fn a_damaged_volume_record_affects_only_its_volume_and_is_written_again() {
     let pool = machine.open_attached();
     make(&pool, &Change::Create(spec("pvc-2", MIB))).unwrap();
     let path = record(&machine, "volumes/pvc-1");
-    let (intact, free_bytes) = (read(&path), pool.capacity().unwrap().free_bytes);
+    let fields = || serde_json::from_str::<serde_json::Map<_, _>>(&read(&path)).unwrap();
+    let (mut intact, free_bytes) = (fields(), pool.capacity().unwrap().free_bytes);
+    // The ledger does not know these. Without them, the trash treats a volume as valuable.
+    intact.retain(|name, _| !["created_at_ms", "began_empty"].contains(&name.as_str()));
     let repairs =
         [Change::Export(spec("pvc-1", MIB)), attach("pvc-1", "a", 1), Change::Resize(spec("pvc-1", MIB))];
     for content in damages(&read(&record(&machine, "volumes/pvc-2"))) {
@@ -37,7 +40,7 @@ fn a_damaged_volume_record_affects_only_its_volume_and_is_written_again() {
                 assert_eq!(standing(&pool), ["records"]);
             }
             make(&pool, repair).unwrap();
-            assert_eq!(read(&path), intact);
+            assert_eq!(fields(), intact);
         }
     }
     assert_found(&machine, "records", Verdict::Ok, "volumes/pvc-1.json");

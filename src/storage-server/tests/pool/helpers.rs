@@ -95,6 +95,18 @@ pub(crate) fn write_all(machine: &Machine, volume: &str) -> io::Result<File> {
     Ok(file)
 }
 
+/// Writes these MiB of a volume with one byte.
+pub(crate) fn write_mib(
+    machine: &Machine,
+    volume: &str,
+    mib: std::ops::Range<u64>,
+    byte: u8,
+) -> io::Result<()> {
+    let file = File::options().write(true).open(file_of(machine, volume))?;
+    file.write_all_at(&vec![byte; ((mib.end - mib.start) * MIB) as usize], mib.start * MIB)?;
+    file.sync_all()
+}
+
 pub(crate) fn removal(volume: &str) -> Change {
     let DiskSpec { volume, directory, .. } = spec(volume, MIB);
     Change::Remove(volume, directory, Default::default())
@@ -106,6 +118,7 @@ pub(crate) fn snapshot_spec(name: &str, volume: &str) -> SnapshotSpec {
         volumes: [VolumeId::parse(volume).unwrap()].into(),
         reserved_percent: None,
         taken_at_ms: None,
+        requester: Default::default(),
     }
 }
 

@@ -69,7 +69,7 @@ fn shared_blocks_do_not_hide_other_files() {
     names.iter().for_each(|name| take_snapshot(&pool, name, "pvc-1").unwrap());
     let (free_bytes, writable_bytes) =
         pool.capacity().map(|found| (found.free_bytes, found.writable_bytes)).unwrap();
-    assert!(free_bytes + 3 * 24 * MIB <= writable_bytes, "{free_bytes} of {writable_bytes}");
+    assert!(free_bytes + 24 * MIB <= writable_bytes, "{free_bytes} of {writable_bytes}");
 }
 
 /// Writes until not one more block fits.

@@ -2,27 +2,27 @@
 
 use std::sync::Arc;
 
-use backend::{Claim, Keeping, TrashEntry};
+use backend::{Claim, EntryKind, Keeping, SnapshotSpec, TrashEntry, snapshot_of_entry};
 use types::{ClusterId, PoolId};
 
 use super::expendable::{
-    attach_read_only, create_written, give_up_if_short, read_only, restore, settle, take,
+    attach_read_only, create_written, give_up_if_short, image, read_only, restore, settle, take,
 };
 use super::helpers::*;
 use super::*;
 
-fn attach_once(pool: &Pool, volume: &str) {
+pub(crate) fn attach_once(pool: &Pool, volume: &str) {
     make(pool, &attach(volume, "a", 1)).unwrap();
     make(pool, &cut(volume, "a", 1)).unwrap();
 }
 
-fn discard(pool: &Pool, volume: &str, seconds: Option<u32>) {
+pub(crate) fn discard(pool: &Pool, volume: &str, seconds: Option<u32>) {
     let (DiskSpec { volume, directory, .. }, label) = (spec(volume, MIB), volume.to_owned());
-    make(pool, &Change::Remove(volume, directory, Keeping { seconds, label })).unwrap();
+    make(pool, &Change::Remove(volume, directory, Keeping { seconds, label, ..Keeping::default() })).unwrap();
 }
 
 /// Writes the volumes, and deletes them in this order.
-fn fill_trash(machine: &Machine, pool: &Pool, volumes: &[&str], mib: u64) {
+pub(crate) fn fill_trash(machine: &Machine, pool: &Pool, volumes: &[&str], mib: u64) {
     for volume in volumes {
         create_written(machine, pool, volume, mib * MIB);
         attach_once(pool, volume);
@@ -30,30 +30,37 @@ fn fill_trash(machine: &Machine, pool: &Pool, volumes: &[&str], mib: u64) {
     }
 }
 
-fn labels(pool: &Pool) -> Vec<String> {
-    let mut labels = Vec::from_iter(pool.trash(None).unwrap().into_iter().map(|entry| entry.label));
+/// Of the entries that were not removed early.
+pub(crate) fn labels(pool: &Pool) -> Vec<String> {
+    let kept = pool.trash(None).unwrap().into_iter().filter(|entry| entry.early_removal.is_none());
+    let mut labels = Vec::from_iter(kept.map(|entry| entry.label));
     labels.sort();
     labels
 }
 
-fn entry(pool: &Pool, label: &str) -> TrashEntry {
+pub(crate) fn entry(pool: &Pool, label: &str) -> TrashEntry {
     pool.trash(None).unwrap().into_iter().find(|entry| entry.label == label).unwrap()
 }
 
-fn undelete(pool: &Pool, entry: &TrashEntry) -> Result<(), BackendError> {
+pub(crate) fn undelete(pool: &Pool, entry: &TrashEntry) -> Result<(), BackendError> {
     pool.undelete(None, &spec(entry.id.as_str(), entry.size_bytes))
+}
+
+/// With the setting that gives the rules of release 0.4.0.
+pub(crate) fn open_without_hold(machine: &Machine) -> Pool {
+    Pool::open(ServerConfig { trash_hold_seconds: 0, ..machine.config.clone() }).unwrap().auditing()
 }
 
 fn has_data(machine: &Machine, entry: &TrashEntry) -> bool {
     fs::read(file_of(machine, entry.id.as_str())).unwrap() == vec![7; entry.size_bytes as usize]
 }
 
-fn free_mib(pool: &Pool) -> u64 {
+pub(crate) fn free_mib(pool: &Pool) -> u64 {
     pool.capacity().unwrap().free_bytes / MIB
 }
 
 /// Fills the file system with another file.
-fn leave_mib(machine: &Machine, mib: u64) {
+pub(crate) fn leave_mib(machine: &Machine, mib: u64) {
     settle(machine);
     let found = rustix::fs::statvfs(&machine.config.directory).unwrap();
     let bytes = found.f_bavail * found.f_frsize - mib * MIB;
@@ -96,10 +103,13 @@ fn only_what_may_have_data_of_its_own_is_kept() {
     restore(&pool, "s", "pvc-scratch", read_only("pvc-restore", MIB)).unwrap();
     make(&pool, &attach_read_only("pvc-restore", 1)).unwrap();
     make(&pool, &cut("pvc-restore", "a", 1)).unwrap();
+    restore(&pool, "s", "pvc-scratch", spec("pvc-clone", MIB)).unwrap();
     fs::write(file_of(machine, "pvc-orphan"), "data").unwrap();
     discard(&pool, "pvc-scratch", Some(0));
-    ["pvc-unused", "pvc-restore", "pvc-orphan"].iter().for_each(|volume| discard(&pool, volume, None));
-    assert_eq!(labels(&pool), ["pvc-orphan"]);
+    ["pvc-unused", "pvc-restore", "pvc-clone", "pvc-orphan"]
+        .iter()
+        .for_each(|volume| discard(&pool, volume, None));
+    assert_eq!(labels(&pool), ["pvc-clone", "pvc-orphan"]);
 }
 
 #[test]
@@ -126,7 +136,7 @@ fn an_undeleted_volume_is_never_undone_and_keeps_its_label_as_an_orphan() {
 #[ignore = "needs root or file system tools: tests/all runs it"]
 fn the_space_is_free_and_the_oldest_entries_go_as_it_is_promised() {
     let OnDisk { machine, .. } = &OnDisk::new("xfs");
-    let pool = Arc::new(machine.open());
+    let pool = Arc::new(open_without_hold(machine));
     let all_mib = free_mib(&pool);
     fill_trash(machine, &pool, &["pvc-c", "pvc-b", "pvc-a"], 40);
     assert!(free_mib(&pool).abs_diff(all_mib) <= 1);
@@ -148,7 +158,7 @@ fn the_space_is_free_and_the_oldest_entries_go_as_it_is_promised() {
 #[ignore = "needs root or file system tools: tests/all runs it"]
 fn a_short_pool_removes_as_much_as_it_needs_and_does_so_before_it_gives_up_a_backup() {
     let OnDisk { machine, .. } = &OnDisk::new("xfs");
-    let pool = Arc::new(machine.open());
+    let pool = Arc::new(open_without_hold(machine));
     create_written(machine, &pool, "pvc-1", 20 * MIB);
     take(&pool, "backup", "pvc-1", Some(0)).unwrap();
     write_all(machine, "pvc-1").unwrap();
@@ -166,7 +176,9 @@ fn a_short_pool_removes_as_much_as_it_needs_and_does_so_before_it_gives_up_a_bac
 fn an_overcommitted_pool_makes_room_for_a_preallocated_volume() {
     let OnDisk { machine, .. } = &OnDisk::new("xfs");
     let pool =
-        Pool::open(ServerConfig { overcommit_percent: 500, ..machine.config.clone() }).unwrap().auditing();
+        Pool::open(ServerConfig { overcommit_percent: 500, trash_hold_seconds: 0, ..machine.config.clone() })
+            .unwrap()
+            .auditing();
     fill_trash(machine, &pool, &["pvc-b", "pvc-a"], 50);
     let create =
         |mib| make(&pool, &Change::Create(DiskSpec { is_preallocated: true, ..spec("pvc-1", mib * MIB) }));
@@ -199,7 +211,7 @@ fn an_undeletion_without_room_loses_nothing() {
     make(&pool, &Change::Create(spec("pvc-thin", 40 * MIB))).unwrap();
     attach_once(&pool, "pvc-thin");
     discard(&pool, "pvc-thin", None);
-    make(&pool, &Change::Create(spec("pvc-new", (free_mib(&pool) - 50) * MIB))).unwrap();
+    make(&pool, &Change::Create(spec("pvc-new", (free_mib(&pool) - 10) * MIB))).unwrap();
     let refusal = undelete(&pool, &entry(&pool, "pvc-thin")).unwrap_err();
     assert!(refusal.to_string().contains("it stays in the trash") && labels(&pool).len() == 2, "{refusal}");
     pool.purge(None, &entry(&pool, "pvc-full").id, false).unwrap();
@@ -210,7 +222,7 @@ fn an_undeletion_without_room_loses_nothing() {
 #[ignore = "needs root or file system tools: tests/all runs it"]
 fn a_damaged_entry_comes_back_and_one_that_cannot_go_protects_no_other() {
     let OnDisk { machine, .. } = &OnDisk::new("xfs");
-    let pool = machine.open();
+    let pool = open_without_hold(machine);
     fill_trash(machine, &pool, &["pvc-stuck", "pvc-linked", "pvc-damaged"], 20);
     let [stuck, linked, damaged] =
         ["pvc-stuck", "pvc-linked", "pvc-damaged"].map(|label| entry(&pool, label).id);
@@ -262,4 +274,92 @@ fn an_entry_with_a_damaged_inode_is_reported_and_stays() {
     let error = undelete(&pool, &damaged).unwrap_err().to_string();
     assert!(error.contains("cannot read"), "{error}");
     assert_found(machine, "records", Verdict::Failed, damaged.id.as_str());
+}
+
+pub(crate) fn discard_snapshot(pool: &Pool, name: &str, volume: &str) {
+    let keeping = Keeping { label: name.to_owned(), ..Keeping::default() };
+    make(pool, &Change::DiscardSnapshot(snapshot_spec(name, volume), keeping)).unwrap();
+}
+
+#[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
+fn a_snapshot_comes_back_through_a_power_cut_and_never_as_a_volume() {
+    let OnDisk { machine, .. } = &OnDisk::new("xfs");
+    let pool = Arc::new(machine.open());
+    create_written(machine, &pool, "pvc-1", 2 * MIB);
+    take(&pool, "kept", "pvc-1", None).unwrap();
+    take(&pool, "backup", "pvc-1", Some(10)).unwrap();
+    restore(&pool, "kept", "pvc-1", read_only("pvc-restore", 2 * MIB)).unwrap();
+    let taken = pool.snapshots(Some(&snapshot_spec("kept", "pvc-1").id)).unwrap().remove(0).content;
+    ["kept", "kept", "backup"].iter().for_each(|name| discard_snapshot(&pool, name, "pvc-1"));
+    fs::write(file_of(machine, "pvc-1"), vec![0; 2 * MIB as usize]).unwrap();
+
+    let pool = Arc::new(cut_power(machine));
+    assert_eq!(labels(&pool), ["kept"]);
+    let found = entry(&pool, "kept");
+    assert!(matches!(&found.kind, EntryKind::Snapshot { id, .. } if id.as_str() == "kept"));
+    // Its image is also the base of the restore.
+    assert!(undelete(&pool, &found).unwrap_err().to_string().contains("was a snapshot"));
+    for _ in 0..2 {
+        assert_eq!(pool.undelete_snapshot(None, &found.id).unwrap().content, taken);
+    }
+    let back = snapshot_of_entry(&found.id);
+    assert_eq!(entry(&pool, "kept").left, None);
+    restore(&pool, back.as_str(), "pvc-1", spec("pvc-2", 2 * MIB)).unwrap();
+    assert_eq!(fs::read(file_of(machine, "pvc-2")).unwrap(), vec![7; 2 * MIB as usize]);
+
+    discard_snapshot(&pool, back.as_str(), "pvc-1");
+    pool.purge(None, &entry(&pool, back.as_str()).id, false).unwrap();
+    assert!(labels(&pool).is_empty());
+    assert_eq!(
+        fs::metadata(machine.config.directory.join(".rds-csi/bases/pvc-restore.img")).unwrap().len(),
+        2 * MIB
+    );
+}
+
+#[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
+fn each_deleted_member_of_a_group_is_an_entry() {
+    let OnDisk { machine, .. } = &OnDisk::new("xfs");
+    let pool = Arc::new(machine.open());
+    let images = ["pvc-1", "pvc-2", "pvc-3"].map(|volume| {
+        create_written(machine, &pool, volume, MIB);
+        image(volume, None)
+    });
+    let id = types::SnapshotId::for_group_name(&types::VolumeName::parse("all").unwrap());
+    let volumes = images.iter().map(|image| image.volume.clone()).collect();
+    let group = SnapshotSpec { volumes, ..snapshot_spec(id.as_str(), "pvc-1") };
+    let copy = pool.prepare_copy(&images, Purpose::SNAPSHOT).unwrap();
+    make(&pool, &Change::CreateSnapshot(group.clone(), Some(copy.handle()))).unwrap();
+    discard_snapshot(&pool, id.member(1).as_str(), "pvc-2");
+    make(&pool, &Change::DiscardSnapshot(group, Keeping::default())).unwrap();
+    let mut entries = pool.trash(None).unwrap();
+    entries.sort_by_key(|entry| entry.former.clone());
+    assert_eq!(entries.len(), 3);
+    for (position, entry) in entries.iter().enumerate() {
+        assert!(
+            matches!(&entry.kind, EntryKind::Snapshot { id: found, .. } if *found == id.member(position))
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
+fn only_a_question_about_one_entry_gets_its_details() {
+    let OnDisk { machine, .. } = &OnDisk::new("xfs");
+    let pool = machine.open();
+    make(&pool, &Change::Create(spec("pvc-1", MIB))).unwrap();
+    attach_once(&pool, "pvc-1");
+    let DiskSpec { volume, directory, .. } = spec("pvc-1", MIB);
+    make(
+        &pool,
+        &Change::Remove(volume, directory, Keeping { details: "long".to_owned(), ..Keeping::default() }),
+    )
+    .unwrap();
+    let listed = entry(&pool, "");
+    undelete(&pool, &listed).unwrap();
+    assert_eq!(
+        (listed.details.as_str(), pool.trash(Some(&listed.id)).unwrap()[0].details.as_str()),
+        ("", "long")
+    );
 }

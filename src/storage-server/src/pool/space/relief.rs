@@ -78,7 +78,9 @@ impl Space {
     }
 
     /// Whether [`Space::make_room_for_attachment`] may have work. It reads no extents.
-    pub(crate) fn may_lack_room_for(&self, size_bytes: u64) -> Result<bool> {
+    pub(crate) fn may_lack_room_for(&self, volume: &VolumeId) -> Result<bool> {
+        let image = self.index.entries().volume(volume).and_then(|entry| entry.image());
+        let size_bytes = image.map_or(u64::MAX, |image| image.size_bytes);
         let has_trash = self.index.entries().has_trash() || !self.index.is_complete();
         Ok(has_trash && self.store.usage()?.preallocatable_bytes() < size_bytes)
     }
