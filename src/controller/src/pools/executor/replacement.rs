@@ -51,7 +51,7 @@ impl Replacing<'_> {
 
     /// After an operator has given up, an earlier attempt to finish may have succeeded. The entry tells.
     async fn abandon(&self) -> Result<ReplacementResult, BackendError> {
-        // A server that is too old for these requests has prepared nothing.
+        // No retry helps against a rejection. A server that keeps the preparation refuses attachments by itself.
         match self.trash.abandon_replacement(&self.disk, self.kept).await {
             Ok(()) | Err(BackendError::Rejected { .. }) => {}
             Err(error) => return Err(error),
