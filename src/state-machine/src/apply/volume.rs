@@ -305,7 +305,8 @@ impl Volume {
     }
 
     pub(super) fn busy(&self) -> Refusal {
-        Refusal::VolumeBusy { volume: self.id.clone(), phase: self.phase.name().to_owned() }
+        let phase = if self.replacement.is_some() { "being rolled back" } else { self.phase.name() };
+        Refusal::VolumeBusy { volume: self.id.clone(), phase: phase.to_owned() }
     }
 
     fn other_name_or_size(

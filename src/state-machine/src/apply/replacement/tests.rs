@@ -79,7 +79,7 @@ impl Ledger {
                     reserved_percent: None,
                 },
             ] {
-                assert!(self.refuses(command).contains("is RollingBack"));
+                assert!(self.refuses(command).contains("is being rolled back"));
             }
             assert!(
                 self.refuses(Command::DeleteSnapshot { id: snapshot(id.as_str()) }).contains("being copied")
