@@ -54,6 +54,7 @@ async fn another_installation(lab: &Lab) -> Result<RouterOs> {
 async fn create_disk(backend: &RouterOs, id: &str, directory: &str) -> Result<()> {
     let volume = VolumeId::parse(id)?;
     let spec = DiskSpec {
+        requester: Default::default(),
         nqn: Nqn::of_volume(&Nqn::parse("nqn.2000-02.com.mikrotik")?, &volume)?,
         has_legacy_name: false,
         is_preallocated: false,
