@@ -2,11 +2,14 @@
 
 use std::sync::Arc;
 
-use backend::{Keeping, Requester};
+use backend::{ImageSource, Keeping, Requester};
 
-use super::expendable::{create_written, give_up_if_short, restore, settle, take};
+use super::expendable::{create_written, give_up_if_short, image, restore, settle, take};
 use super::helpers::*;
-use super::trash::{attach_once, entry, fill_trash, free_mib, labels, leave_mib, open_without_hold};
+use super::replacements::{finish, prepare};
+use super::trash::{
+    attach_once, discard_snapshot, entry, fill_trash, free_mib, labels, leave_mib, open_without_hold,
+};
 use super::*;
 
 fn create_for(pool: &Pool, tenant: &str, volume: &str, mib: u64) -> Result<(), BackendError> {
@@ -193,4 +196,38 @@ fn a_full_pool_that_is_not_overdrawn_keeps_its_young_entries() {
     make(&pool, &attach("pvc-rest", "b", 9)).unwrap();
     pool.tend_trash().unwrap();
     assert_eq!(labels(&pool), ["pvc-old"]);
+}
+
+#[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
+fn an_attachment_stops_evicting_when_its_volume_no_longer_shares() {
+    let OnDisk { machine, .. } = &OnDisk::new("xfs");
+    let pool = open_overcommitted(machine);
+    create_written(machine, &pool, "pvc-1", 100 * MIB);
+    take(&pool, "first", "pvc-1", None).unwrap();
+    discard_snapshot(&pool, "first", "pvc-1");
+    fill_trash(machine, &pool, &["pvc-other"], 80);
+    make(&pool, &Change::Create(spec("pvc-idle", 200 * MIB))).unwrap();
+    make(&pool, &attach("pvc-1", "b", 9)).unwrap();
+    assert_eq!(labels(&pool), ["pvc-other"]);
+}
+
+#[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
+fn replaced_data_is_held_whatever_the_setting_and_goes_only_for_a_shortage() {
+    let OnDisk { machine, .. } = &OnDisk::new("xfs");
+    let config = ServerConfig { overcommit_percent: 500, trash_hold_seconds: 0, ..machine.config.clone() };
+    let pool = Arc::new(Pool::open(config).unwrap().auditing());
+    create_written(machine, &pool, "pvc-1", 20 * MIB);
+    take(&pool, "old", "pvc-1", None).unwrap();
+    write_all(machine, "pvc-1").unwrap();
+    prepare(&pool, "pvc-1", "pvc-undo", ImageSource::Live(image("pvc-1", Some("old")))).unwrap();
+    finish(&pool, "pvc-1", "pvc-undo").unwrap();
+    make(&pool, &Change::Create(spec("pvc-huge", free_mib(&pool) * MIB))).unwrap();
+    make(&pool, &attach("pvc-huge", "b", 9)).unwrap();
+    pool.tend_trash().unwrap();
+    assert_eq!(labels(&pool), ["pvc-undo"]);
+    leave_mib(machine, 10);
+    pool.tend_trash().unwrap();
+    assert!(labels(&pool).is_empty());
 }

@@ -46,6 +46,8 @@ pub(super) struct Register {
     /// The images that have not been read yet, with their space.
     unread: BTreeMap<u64, u64>,
     unread_bytes: u64,
+    /// The answers of [`Register::is_within_snapshots`] since the last change. A guard asks several times a second.
+    within_snapshots: BTreeMap<u64, bool>,
 }
 
 fn is_same_content(one: Stored, other: Stored) -> bool {
@@ -68,6 +70,7 @@ impl Register {
             }
         }
         for id in touched {
+            self.within_snapshots.clear();
             self.rank_without(id, &|_| false);
             if self.images.get(&id).is_some_and(|image| image.names.is_empty()) {
                 self.images.remove(&id);
@@ -97,6 +100,7 @@ impl Register {
 
     fn set_blocks(&mut self, id: u64, placed: Option<Blocks>) {
         let Some(image) = self.images.get_mut(&id) else { return };
+        self.within_snapshots.clear();
         self.tally.shift(id, &image.blocks, image.rank, None);
         image.is_placed = placed.is_some();
         image.blocks = placed.unwrap_or_else(|| Blocks::unplaced(image.stored.allocated_bytes));
@@ -160,8 +164,9 @@ impl Register {
         if has_one_name { self.tally.alone_bytes(id) } else { 0 }
     }
 
-    pub(super) fn is_within_snapshots(&self, id: u64) -> bool {
-        self.images.get(&id).is_some_and(|image| {
+    pub(super) fn is_within_snapshots(&mut self, id: u64) -> bool {
+        let Some(image) = self.images.get(&id) else { return false };
+        *self.within_snapshots.entry(id).or_insert_with(|| {
             let is_mostly_placed = image.blocks.own_bytes < image.stored.allocated_bytes / 100;
             image.rank == Some(Rank::Snapshot)
                 || (is_mostly_placed && self.tally.snapshots_have(&image.blocks))

@@ -108,16 +108,18 @@ impl Snapshots {
     pub(crate) fn remove(&self, spec: &SnapshotSpec, keeping: Option<&Keeping>) -> Result<()> {
         let group = spec.id.whole();
         let Some(members) = self.members_named_by(spec)? else { return Ok(()) };
-        if let Some(keeping) = keeping {
-            self.trash.take_in_members(spec, &members, keeping)?;
+        let losses =
+            keeping.map(|keeping| self.trash.take_in_members(&group, &members, keeping)).transpose()?;
+        if group == spec.id {
+            // The entry from which it may have come has no snapshot afterwards.
+            let entry = entry_of_snapshot(&group).filter(|id| self.index.entries().trashed(id).is_some());
+            let _changing = self.index.changing(entry.map(Key::Trash));
+            self.records.remove_snapshot(&group)?;
+        } else {
+            members.iter().try_for_each(|volume| self.records.remove_member(&group, volume))?;
         }
-        if group != spec.id {
-            return members.iter().try_for_each(|volume| self.records.remove_member(&group, volume));
-        }
-        // The entry from which it may have come has no snapshot afterwards.
-        let entry = entry_of_snapshot(&group).filter(|id| self.index.entries().trashed(id).is_some());
-        let _changing = self.index.changing(entry.map(Key::Trash));
-        self.records.remove_snapshot(&group)
+        losses.into_iter().flatten().for_each(|loss| self.trash.list_loss(loss));
+        Ok(())
     }
 
     /// `None` if the pool has a snapshot of other volumes under that ID.

@@ -11,6 +11,8 @@ use crate::store::Stored;
 
 /// After a boot, the time of day may be wrong for this long.
 const CLOCK_SETTLES: Duration = Duration::from_secs(600);
+/// A rollback can be undone for this long, whatever the server's setting is.
+const REPLACED_HOLD: Duration = Duration::from_secs(DEFAULT_TRASH_SECONDS as u64);
 
 #[derive(Debug)]
 pub(crate) struct Trashed {
@@ -69,6 +71,10 @@ impl Trashed {
         matches!(self.place, Place::Prepared { .. })
     }
 
+    pub(crate) fn is_replaced(&self) -> bool {
+        self.record.as_ref().is_some_and(|record| matches!(record.kind, Kind::Replaced { .. }))
+    }
+
     pub(crate) fn removal(&self) -> Option<&Removal> {
         if self.place == Place::Nowhere { self.record.as_ref()?.removal.as_ref() } else { None }
     }
@@ -110,6 +116,9 @@ impl Trashed {
     /// How long it still holds its room. `hold` is the server's setting.
     pub(crate) fn held_for(&self, hold: Duration, now: Sighting) -> Duration {
         match self.place {
+            Place::Trash(_) if self.is_replaced() => {
+                self.left_of(hold.max(REPLACED_HOLD).min(self.whole_time()), now)
+            }
             Place::Trash(_) => self.left_of(hold.min(self.whole_time()), now),
             Place::Prepared { .. } => self.whole_time(),
             Place::Back(_) | Place::Nowhere | Place::Unknown(_) => Duration::ZERO,

@@ -16,7 +16,7 @@ pub(crate) struct Account {
     pub(super) snapshot_bytes: u64,
     /// By how much the promises and the trash may be too high, because the census has not read all images.
     pub(super) unread_bytes: u64,
-    /// With the whole trash, more is promised than the file system has.
+    /// With the whole trash, more is promised than the file system has, whatever the unread images share.
     pub(super) is_overdrawn: bool,
     /// What read-only restores have written, as far as the pool could not have promised it without overcommitment.
     pub(super) overdraft_bytes: u64,

@@ -30,8 +30,8 @@ impl Space {
             cost.firm_bytes == 0
                 || cost.firm_bytes.saturating_add(account.trash.held_bytes) <= account.beside_trash_bytes()
         };
-        let (account, cost) = self.account_for(cost, has_plenty)?;
-        if has_plenty(&account, cost) {
+        let (account, first) = self.account_for(&cost, has_plenty)?;
+        if has_plenty(&account, first) {
             return check();
         }
         let tenant = requester.tenant.as_str();
@@ -42,38 +42,32 @@ impl Space {
         } else {
             account.free_bytes().saturating_sub(churn_bytes)
         };
-        let refusal = || self.refusal(&account, cost.firm_bytes, room_bytes, churn_bytes);
-        if cost.firm_bytes > room_bytes {
-            return Err(refusal());
+        let refusal = |left_bytes| self.refusal(&account, first.firm_bytes, left_bytes, churn_bytes);
+        if first.firm_bytes > room_bytes {
+            return Err(refusal(room_bytes));
         }
-        check()?;
         let tolerated_bytes = if is_urgent { account.usage.urgent_bytes() } else { 0 };
-        if account.excess_bytes(cost.new_bytes) <= tolerated_bytes {
-            return Ok(());
-        }
-        if account.unread_bytes > 0 {
-            return Err(still_counting());
-        }
-        let missing_bytes = account.excess_bytes(cost.firm_bytes) - tolerated_bytes;
-        let reach = match missing_bytes {
-            _ if is_urgent => Reach::All,
+        let missing = |account: &Account, cost: Cost| {
+            account.excess_bytes(cost.new_bytes).saturating_sub(tolerated_bytes)
+        };
+        let reach = match missing(&account, first) {
+            0 => return check(),
+            _ if account.unread_bytes > 0 => return Err(still_counting()),
+            _ if is_urgent => Reach::All(Some(tenant)),
             // Without its churn, the tenant would not need the room of others.
             bytes if bytes <= churn_bytes => Reach::OwnYielding(tenant),
             _ => Reach::Yielding(Some(tenant)),
         };
+        check()?;
         let reason = match tenant {
             "" => "a request needed its room".to_owned(),
             _ => format!("a request of the namespace {tenant} needed its room"),
         };
-        if self.trash.give_way(missing_bytes, reach, &reason)? {
+        // A snapshot's cost rises if it shares blocks with an entry that goes.
+        if self.trash.give_way(reach, &reason, || Ok(missing(&self.indexed_account()?, cost())))? {
             return Ok(());
         }
-        Err(self.refusal(
-            &account,
-            cost.firm_bytes,
-            account.beside_trash_bytes().saturating_sub(churn_bytes),
-            churn_bytes,
-        ))
+        Err(refusal(account.beside_trash_bytes().saturating_sub(churn_bytes)))
     }
 
     /// Refuses what [`Space::admit`] would refuse to any tenant. Nothing is removed.

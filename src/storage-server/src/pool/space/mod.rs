@@ -83,6 +83,7 @@ impl Space {
             unread_bytes: count.unread_bytes,
             is_overdrawn: firm_bytes
                 .saturating_add(count.yielding_bytes)
+                .saturating_sub(count.unread_bytes)
                 .saturating_sub(usage.most_space_bytes(other_bytes))
                 > usage.urgent_bytes(),
             overdraft_bytes: promised_bytes.saturating_sub(most_bytes).min(own_bytes),

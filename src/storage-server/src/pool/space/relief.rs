@@ -3,6 +3,7 @@
 //! Without overcommitment none has to, as the trash has only space that is not promised. In an overdrawn pool, the trash leaves
 //! unwritten what the attached volume with the largest need may write. So that holds while the service is down, too.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use types::VolumeId;
@@ -35,12 +36,6 @@ impl Space {
         self.config.overcommit_percent > 0 || self.config.capacity_bytes.is_some()
     }
 
-    /// Whether held entries may have to go for writes. A count that may still fall is believed only with overcommitment.
-    fn is_overdrawn(&self) -> Result<bool> {
-        let account = self.indexed_account()?;
-        Ok(account.is_overdrawn && (self.may_be_overcommitted() || account.unread_bytes == 0))
-    }
-
     fn keep_room_for_writes(&self, has_waiting_copies: bool) -> Result<()> {
         let may_be_given_up = self.index.entries().may_have_expendables() || has_waiting_copies;
         let yielded = if may_be_given_up || self.may_be_overcommitted() {
@@ -62,16 +57,16 @@ impl Space {
         if writable.is_empty() {
             return Ok(());
         }
-        if !self.is_overdrawn()? {
-            return self.leave_unwritten(Reach::All, NEARLY_FULL, |usage| usage.reserve_bytes() / 4);
+        if !self.indexed_account()?.is_overdrawn {
+            return self.leave_unwritten(Reach::All(None), NEARLY_FULL, |usage| usage.reserve_bytes() / 4);
         }
         // The guard gives up backups at the margin, and those go first.
         let margin_bytes = |usage: Usage| usage.margin_bytes() / if may_be_given_up { 2 } else { 1 };
-        let cleared = self.leave_unwritten(Reach::All, NEARLY_FULL, margin_bytes);
+        let cleared = self.leave_unwritten(Reach::All(None), NEARLY_FULL, margin_bytes);
         let largest = writable.into_iter().max_by_key(|one| one.image.map(unwritten_bytes));
         match largest {
             Some(volume) if !self.index.entries().has_expendable_snapshots() => {
-                cleared.and(self.leave_room_for(volume, 0))
+                cleared.and(self.leave_room_for(volume, || 0))
             }
             Some(_) | None => cleared,
         }
@@ -92,24 +87,37 @@ impl Space {
         let Some(recorded) = entry.recorded.as_ref().filter(|one| one.record.origin.is_none()) else {
             return Ok(());
         };
-        if !self.is_overdrawn()? {
+        self.census.step()?;
+        if !self.indexed_account()?.is_overdrawn {
             return Ok(());
         }
-        let held = self.store.holdings(&[&self.images.file_of(&recorded.record)])?;
-        self.leave_room_for(recorded, held.with_others.values().sum())
+        let file = self.images.file_of(&recorded.record);
+        let measure = || self.store.holdings(&[&file]).map(|held| held.with_others.values().sum::<u64>());
+        let entries = || self.index.entries().sums().trash_volumes;
+        // The volume may have shared its blocks with an entry that has gone since.
+        let last = Cell::new((entries(), measure()?));
+        let shared_bytes = || {
+            if last.get().0 != entries() {
+                last.set((entries(), measure().unwrap_or(0)));
+            }
+            last.get().1
+        };
+        self.leave_room_for(recorded, shared_bytes)
     }
 
-    fn leave_room_for(&self, volume: &Recorded, shared_bytes: u64) -> Result<()> {
+    fn leave_room_for(&self, volume: &Recorded, shared_bytes: impl Fn() -> u64) -> Result<()> {
         let file = self.images.file_of(&volume.record);
         // Read anew each time, as the guest's writes lower both its need and the free space.
         let may_write_bytes =
-            || self.store.follow(&file).map_or(0, |image| unwritten_bytes(image) + shared_bytes);
+            || self.store.follow(&file).map_or(0, |image| unwritten_bytes(image) + shared_bytes());
         let reason = format!(
             "the attached volume {} may write {}, and the pool is overcommitted",
             volume.record.volume,
             size(may_write_bytes())
         );
-        self.leave_unwritten(Reach::All, &reason, |usage| may_write_bytes() + usage.reserve_bytes())
+        self.leave_unwritten(Reach::AllButReplaced, &reason, |usage| {
+            may_write_bytes() + usage.reserve_bytes()
+        })
     }
 
     /// So the yielding entries are gone before a backup is given up.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use appliance::{BackendError, DEFAULT_TRASH_SECONDS, MAX_TRASH_ENTRIES};
 use types::VolumeId;
 
-use super::{Trash, now_ms};
+use super::{Loss, Trash, now_ms};
 use crate::caller;
 use crate::error::Result;
 use crate::pool::index::{Place, Sighting, Trashed};
@@ -31,7 +31,10 @@ pub(crate) enum Reach<'a> {
     OwnYielding(&'a str),
     /// All whose hold has ended, first those of this tenant.
     Yielding(Option<&'a str>),
-    All,
+    /// For what may be written later: all but replaced data that is held, without which a rollback could not be undone.
+    AllButReplaced,
+    /// Of those that are held, first the ones of this tenant, and last the replaced data.
+    All(Option<&'a str>),
 }
 
 /// When a removed image's blocks have to be free.
@@ -98,6 +101,7 @@ impl Trash {
     fn candidates(&self, reach: Reach<'_>) -> Vec<Listed> {
         let (hold, now) = (self.config.trash_hold(), Sighting::now());
         let is_held = |entry: &Trashed| !entry.held_for(hold, now).is_zero();
+        let is_undo = |entry: &Trashed| entry.is_replaced() && is_held(entry);
         let mut entries = self.index.entries().trash();
         let short_lived =
             count_by_tenant(entries.iter().filter(|(_, it)| it.kept().is_some() && it.was_short_lived(hold)));
@@ -105,7 +109,8 @@ impl Trash {
             let is_in_reach = match reach {
                 Reach::OwnYielding(tenant) => !is_held(entry) && entry.tenant() == tenant,
                 Reach::Yielding(_) => !is_held(entry),
-                Reach::All => true,
+                Reach::AllButReplaced => !is_undo(entry),
+                Reach::All(_) => true,
             };
             is_in_reach && entry.bytes() > 0
         });
@@ -113,7 +118,9 @@ impl Trash {
             let is_own = reach == Reach::Yielding(Some(entry.tenant()));
             let was_short_lived = entry.was_short_lived(hold);
             let is_churn = was_short_lived && short_lived.get(entry.tenant()) >= Some(&CHURN_ENTRIES);
-            (!is_own, !is_churn, is_held(entry), !was_short_lived, entry.deleted_at())
+            let is_of_requester = reach == Reach::All(Some(entry.tenant()));
+            let firmness = (is_held(entry), is_undo(entry), !is_of_requester, !was_short_lived);
+            (!is_own, !is_churn, firmness, entry.deleted_at())
         });
         entries
     }
@@ -151,28 +158,30 @@ impl Trash {
         }
     }
 
-    /// Lowers what the trash counts for by `bytes`. Returns false, and removes nothing, if the entries in reach have less.
-    pub(crate) fn give_way(&self, bytes: u64, reach: Reach<'_>, reason: &str) -> Result<bool> {
+    /// Lowers what the trash counts for, until `missing_bytes` is 0. Returns false if the entries in reach have too little.
+    pub(crate) fn give_way(
+        &self,
+        reach: Reach<'_>,
+        reason: &str,
+        missing_bytes: impl Fn() -> Result<u64>,
+    ) -> Result<bool> {
         if planted::is(planted::Bug::TrashMakesNoRoom) {
             return Ok(true);
         }
+        // First, as a purge or an expiry may be making the room.
+        let _leaving = caller::lock(&self.leaving)?;
         let mut candidates = self.candidates(reach);
-        let allowed_bytes = self.census.count().trash_bytes().saturating_sub(bytes);
         let mut failure = None;
-        // It takes another round only after a failure: one entry that cannot be removed must not protect the others.
-        loop {
-            let missing_bytes = self.census.count().trash_bytes().saturating_sub(allowed_bytes);
-            let Some(chosen) = self.census.choose(&keys_of(&candidates), missing_bytes) else {
+        while let bytes @ 1.. = missing_bytes()? {
+            let Some(chosen) = self.census.choose(&keys_of(&candidates), bytes) else {
                 return failure.map_or(Ok(false), Err);
             };
-            let _leaving = caller::lock(&self.leaving)?;
-            let chosen = candidates.extract_if(.., |(id, _)| chosen.contains(&Key::Trash(id.clone())));
-            let results = Vec::from_iter(chosen.map(|(id, _)| self.remove_early(&id, reason, Freeing::Soon)));
-            failure = results.into_iter().find_map(Result::err);
-            if failure.is_none() {
-                return Ok(true);
+            for (id, _) in candidates.extract_if(.., |(id, _)| chosen.contains(&Key::Trash(id.clone()))) {
+                // One that cannot be removed must not protect the others.
+                failure = self.remove_early(&id, reason, Freeing::Soon).err().or(failure);
             }
         }
+        Ok(true)
     }
 
     /// Removes entries until the file system has what `missing_bytes` asks for, or none in reach is left.
@@ -185,17 +194,20 @@ impl Trash {
         let missing =
             || Result::<_>::Ok(missing_bytes(self.store.steady_usage(&|usage| missing_bytes(usage) == 0)?));
         let count = self.census.count();
-        let bytes_in_reach = if reach == Reach::All { count.trash_bytes() } else { count.yielding_bytes };
+        let bytes_in_reach = match reach {
+            Reach::OwnYielding(_) | Reach::Yielding(_) => count.yielding_bytes,
+            Reach::AllButReplaced | Reach::All(_) => count.trash_bytes(),
+        };
         if planted::is(planted::Bug::TrashMakesNoRoom) || bytes_in_reach == 0 || missing()? == 0 {
             return Ok(());
         }
         let mut candidates = self.candidates(reach);
-        // The census does not know what an entry shares with a volume, so its choice may not be enough.
-        let chosen = self.census.choose(&keys_of(&candidates), missing()?).unwrap_or_default();
-        candidates.sort_by_cached_key(|(id, _)| !chosen.contains(&Key::Trash(id.clone())));
         // An entry whose blocks all belong to snapshots would be lost for nothing.
         candidates
             .retain(|(_, entry)| entry.kept().is_some_and(|image| !self.census.is_within_snapshots(image)));
+        // The census does not know what an entry shares with a volume, so its choice may not be enough.
+        let chosen = self.census.choose(&keys_of(&candidates), missing()?).unwrap_or_default();
+        candidates.sort_by_cached_key(|(id, _)| !chosen.contains(&Key::Trash(id.clone())));
         self.remove_while(&candidates, reason, || Ok(missing()? > 0))
     }
 
@@ -248,6 +260,14 @@ impl Trash {
             // A full file system has room for it now.
             Some(record) if !is_noted => note(record),
             Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Lists what could not be kept, once its removal has made room for the record. A failure must not fail that removal.
+    pub(crate) fn list_loss(&self, Loss { id, record }: Loss) {
+        let _changing = self.index.changing([Key::Trash(id.clone())]);
+        if let Err(error) = self.records.with_room(|| self.records.store_trashed(&id, &record)) {
+            tracing::warn!(%error, "cannot list what the trash could not keep");
         }
     }
 

@@ -28,7 +28,7 @@ use super::turns::Key;
 use super::usage::narrow;
 use crate::caller;
 use crate::error::{PoolError, Result};
-use crate::records::{Kind, Records, TrashRecord, VolumeRecord};
+use crate::records::{Kind, Records, Removal, TrashRecord, VolumeRecord};
 use crate::settings::Settings;
 use crate::store::{Store, Stored};
 pub(super) use emptying::Reach;
@@ -36,6 +36,26 @@ pub(super) use replacing::Progress;
 
 /// A name in Kubernetes is not longer.
 const MAX_TENANT_BYTES: usize = 253;
+
+/// Data that the trash could not take. See [`Trash::list_loss`].
+#[derive(Debug)]
+pub(crate) struct Loss {
+    id: VolumeId,
+    record: TrashRecord,
+}
+
+impl Loss {
+    fn new(id: VolumeId, record: TrashRecord, image: Option<Stored>, error: &PoolError) -> Self {
+        let cause = if error.is_full() {
+            "the pool's file system was full"
+        } else {
+            "its file was on another file system"
+        };
+        let (size_bytes, data_bytes) = image.map_or((0, 0), |image| (image.size_bytes, image.data_bytes()));
+        let removal = Removal { at_ms: now_ms(), reason: cause.to_owned(), size_bytes, data_bytes };
+        Self { id, record: TrashRecord { removal: Some(removal), ..record } }
+    }
+}
 
 /// It takes no turn.
 #[derive(Debug)]
@@ -122,12 +142,12 @@ impl Trash {
         volume: &VolumeId,
         directory: &AppliancePath,
         keeping: &Keeping,
-    ) -> Result<()> {
+    ) -> Result<Option<Loss>> {
         let file = self.store.device_path(directory, volume);
         let mut record = new_record(volume, directory, keeping);
         let former = self.images.readable_record(volume)?;
         if record.keep_seconds == 0 || !self.may_have_own_data(volume, former.as_ref(), &file)? {
-            return Ok(());
+            return Ok(None);
         }
         record.created_at_ms = former.and_then(|former| former.created_at_ms);
         // An undeletion that was never finished has left this orphan.
@@ -158,10 +178,11 @@ impl Trash {
             Err(error) if cannot_be_kept(&error) => {
                 self.count_early_removal();
                 tracing::warn!(%volume, %error, "cannot keep a deleted volume in the trash");
+                return Ok(Some(Loss::new(id, record, self.store.follow(&file), &error)));
             }
             Err(error) => return Err(error.during("cannot move the volume into the trash")),
         }
-        Ok(())
+        Ok(None)
     }
 
     /// A clone may be the only copy of its source's data. A read-only restore has a snapshot's.

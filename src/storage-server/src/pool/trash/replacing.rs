@@ -82,13 +82,17 @@ impl Trash {
         let changing = self.index.changing([Key::Trash(id.clone())]);
         match progress {
             Progress::Unknown => return Err(unknown()),
-            Progress::Prepared => self.records.with_room(|| {
+            Progress::Prepared => {
                 let kept = self.records.trash_file(id);
-                self.records.store_trashed(id, &TrashRecord { deleted_at_ms: now_ms(), ..record.clone() })?;
-                self.store.remove(&kept)?;
-                self.store.link(&image, &kept)?;
-                Result::<()>::Ok(self.store.rename(&self.records.replacement_file(id), &image)?)
-            })?,
+                self.records.with_room(|| {
+                    self.records
+                        .store_trashed(id, &TrashRecord { deleted_at_ms: now_ms(), ..record.clone() })?;
+                    self.store.remove(&kept)?;
+                    Result::<()>::Ok(self.store.link(&image, &kept)?)
+                })?;
+                // Never repeated with the steps above: it can fail after it has taken effect.
+                self.store.rename(&self.records.replacement_file(id), &image)?;
+            }
             // A killed process may not have synced the rename.
             Progress::Finished => self.records.sync_directory_of(&image)?,
         }

@@ -1,9 +1,9 @@
 //! The way of a snapshot's members into the trash, and back. An image gets its new name before it loses the old one.
 
-use appliance::{BackendError, Keeping, SnapshotSpec, snapshot_of_entry};
-use types::{AppliancePath, ByteSize, VolumeId};
+use appliance::{BackendError, Keeping, snapshot_of_entry};
+use types::{AppliancePath, ByteSize, SnapshotId, VolumeId};
 
-use super::{Trash, cannot_be_kept, gone, new_record};
+use super::{Loss, Trash, cannot_be_kept, gone, new_record};
 use crate::caller;
 use crate::error::{PoolError, Result};
 use crate::pool::index::Place;
@@ -17,48 +17,53 @@ impl Trash {
     /// Gives each of these members an entry, unless it is expendable or damaged. The caller removes them afterwards.
     pub(crate) fn take_in_members(
         &self,
-        spec: &SnapshotSpec,
+        snapshot: &SnapshotId,
         members: &[VolumeId],
         keeping: &Keeping,
-    ) -> Result<()> {
+    ) -> Result<Vec<Loss>> {
+        let mut losses = Vec::new();
         if keeping.seconds == Some(0) {
-            return Ok(());
+            return Ok(losses);
         }
         for volume in members {
-            let member = match self.images.intact_member(&spec.id.whole(), volume) {
-                Ok(member) if !member.is_expendable => member,
-                Ok(_) | Err(PoolError::Conflict(_) | PoolError::GivenUp(_)) => continue,
+            match self.images.intact_member(snapshot, volume) {
+                Ok(member) if !member.is_expendable => losses.extend(self.take_in_member(&member, keeping)?),
+                Ok(_) | Err(PoolError::Conflict(_) | PoolError::GivenUp(_)) => {}
                 Err(error) => return Err(error),
-            };
-            match self.take_in_member(spec, &member, keeping) {
-                Ok(id) => tracing::info!(snapshot = %spec.id, entry = %id, "moved a snapshot into the trash"),
-                Err(error) if cannot_be_kept(&error) => {
-                    self.count_early_removal();
-                    tracing::warn!(snapshot = %spec.id, %error, "cannot keep a deleted snapshot in the trash");
-                }
-                Err(error) => return Err(error.during("cannot move the snapshot into the trash")),
             }
         }
-        Ok(())
+        Ok(losses)
     }
 
-    fn take_in_member(&self, spec: &SnapshotSpec, member: &Origin, keeping: &Keeping) -> Result<VolumeId> {
+    fn take_in_member(&self, member: &Origin, keeping: &Keeping) -> Result<Option<Loss>> {
         let id = Records::trash_id_of(member)?;
         let sizes = self.records.snapshot(&member.snapshot)?.map(|record| record.sizes).unwrap_or_default();
         let position = sizes.keys().position(|volume| *volume == member.volume).unwrap_or(0);
+        let snapshot = member.snapshot.member(position);
         let directory = AppliancePath::parse(NO_DIRECTORY).map_err(std::io::Error::other)?;
         let record = TrashRecord {
-            kind: Kind::Snapshot { id: spec.id.whole().member(position), taken_at_ms: member.taken_at_ms },
+            kind: Kind::Snapshot { id: snapshot.clone(), taken_at_ms: member.taken_at_ms },
             created_at_ms: Some(member.taken_at_ms),
             ..new_record(&member.volume, &directory, keeping)
         };
         let image = self.records.snapshot_file(&member.snapshot, &member.volume);
         let _changing = self.index.changing([Key::Trash(id.clone())]);
-        self.records.with_room(|| {
+        let linked = self.records.with_room(|| {
             self.records.store_trashed(&id, &record)?;
             Result::<()>::Ok(self.store.link(&image, &self.records.trash_file(&id))?)
-        })?;
-        Ok(id)
+        });
+        match linked {
+            Ok(()) => {
+                tracing::info!(%snapshot, entry = %id, "moved a snapshot into the trash");
+                Ok(None)
+            }
+            Err(error) if cannot_be_kept(&error) => {
+                self.count_early_removal();
+                tracing::warn!(%snapshot, %error, "cannot keep a deleted snapshot in the trash");
+                Ok(Some(Loss::new(id, record, self.store.follow(&image), &error)))
+            }
+            Err(error) => Err(error.during("cannot move the snapshot into the trash")),
+        }
     }
 
     /// Makes an entry a single snapshot. Its record stays until [`Trash::purge`], so that this can be repeated. It needs no room.

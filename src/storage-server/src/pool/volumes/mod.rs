@@ -256,13 +256,15 @@ impl Volumes {
         // The entry from which it may have come has no volume afterwards.
         let is_undeleted = self.index.entries().trashed(volume).is_some();
         let _changing = self.index.changing(is_undeleted.then(|| Key::Trash(volume.clone())));
-        self.trash.take_in(volume, directory, keeping)?;
+        let loss = self.trash.take_in(volume, directory, keeping)?;
         self.records.with_room(|| {
             self.images.remove_base(volume)?;
             self.records.remove_volume(volume)?;
             self.store.remove(&self.store.device_path(directory, volume))?;
             self.records.remove_maker(volume.as_str())
-        })
+        })?;
+        loss.into_iter().for_each(|loss| self.trash.list_loss(loss));
+        Ok(())
     }
 
     /// The record and the image of a volume, if they are as the ledger describes them. Writes the record again if that is
