@@ -8,7 +8,7 @@ use observer::{EXPIRED_ANNOTATION, RequestError};
 use serde_json::json;
 
 use crate::made::{Made, Quality};
-use crate::objects::{CLAIMS, Claim, SNAPSHOTS, VM_RESTORES, VmRestore, list};
+use crate::objects::{Claim, SNAPSHOTS, VM_RESTORES, VmRestore, list};
 use crate::run::Run;
 use crate::selection::{Kind, Subject};
 use crate::tiers::Tiers;
@@ -46,12 +46,21 @@ pub(crate) fn expired<'a>(tiers: &Tiers, made: &'a [Made], now: i64) -> Vec<&'a 
     past().filter(goes).collect()
 }
 
+/// Which snapshots of a deleted claim or VM go: all but the best one, once the longest tier has passed.
+pub(crate) fn outlived<'a>(tiers: &Tiers, made: &'a [Made], now: i64) -> Vec<&'a Made> {
+    if made.iter().any(|one| now - one.taken <= tiers.span_seconds()) {
+        return Vec::new();
+    }
+    let with_data = || made.iter().filter(|one| one.quality != Quality::Empty);
+    let best = with_data().max_by_key(|one| (one.quality == Quality::Good, one.taken));
+    with_data().filter(|one| best.is_some_and(|best| best.uid != one.uid)).collect()
+}
+
 impl Run {
     /// The provisioner refuses a snapshot that is being deleted, so a claim that waits for its pod would stay pending.
-    pub(crate) async fn sources(&self) -> Result<Sources> {
+    pub(crate) async fn sources(&self, claims: Vec<Claim>) -> Result<Sources> {
         let namespaces = &self.schedule.selector.namespaces;
         let mut sources = BTreeSet::new();
-        let claims: Vec<Claim> = list(&self.api, CLAIMS, namespaces).await?;
         for Claim { metadata, spec, .. } in claims.into_iter().filter(|claim| !claim.is_bound()) {
             let source = spec.data_source_ref.or(spec.data_source);
             if let Some(source) = source.filter(|source| source.kind == Kind::Claim.of_snapshot()) {

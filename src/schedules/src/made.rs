@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 use jiff::Timestamp;
 use observer::{SUBJECT_ANNOTATION, TAKEN_ANNOTATION, vm_snapshot_uid};
-use types::SCHEDULE_LABEL;
+use types::{SCHEDULE_LABEL, VM_STATE_LABEL};
 
 use crate::objects::{CLASSES, Metadata, SNAPSHOTS, Snapshot, SnapshotClass, VM_SNAPSHOTS, list};
 use crate::run::Run;
 use crate::selection::{Kind, Subject};
 
+/// On a VirtualMachineSnapshot: the names of the disks that the VM had, with commas.
+pub(crate) const DISKS_ANNOTATION: &str = "rds.csi.srvlab.io/schedule-disks";
 /// With the schedule's name and the time, a snapshot's name stays below 253 bytes.
 const MAX_SUBJECT_BYTES: usize = 200;
 
@@ -30,6 +32,8 @@ pub(crate) struct Made {
     /// When its run began, in seconds since 1970.
     pub(crate) taken: i64,
     pub(crate) quality: Quality,
+    /// A class of its parts that keeps their data after their deletion.
+    pub(crate) retaining_class: Option<String>,
     /// The names and UIDs of its VolumeSnapshots; for a claim, its own.
     pub(crate) parts: Vec<(String, String)>,
 }
@@ -65,8 +69,6 @@ impl Run {
         let of_vms: Vec<Snapshot> = list(&self.api, VM_SNAPSHOTS, namespaces).await?;
         let of_claims: Vec<Snapshot> = list(&self.api, SNAPSHOTS, namespaces).await?;
         let classes: Vec<SnapshotClass> = list(&self.api, CLASSES, &BTreeSet::new()).await?;
-        let expendable = classes.iter().filter(|class| class.is_expendable());
-        let expendable = BTreeSet::from_iter(expendable.map(|class| &class.metadata.name));
         let mut parts_of_vms = parts_of_vms(&of_claims);
         let mut made = BTreeMap::<_, Vec<_>>::new();
         for (kind, snapshots) in [(Kind::Vm, &of_vms), (Kind::Claim, &of_claims)] {
@@ -77,12 +79,13 @@ impl Run {
                     Kind::Vm => parts_of_vms.remove(&(namespace, uid)).unwrap_or_default(),
                     Kind::Claim => vec![snapshot],
                 };
-                let quality = quality(snapshot, &parts, &expendable);
+                let retains = |class: &SnapshotClass| class.deletion_policy.as_deref() == Some("Retain");
                 let one = Made {
                     name: name.clone(),
                     uid: uid.clone(),
                     taken,
-                    quality,
+                    quality: quality(snapshot, &parts, &classes),
+                    retaining_class: class_where(&parts, &classes, retains),
                     parts: names_and_uids(&parts),
                 };
                 made.entry(subject).or_default().push(one);
@@ -108,17 +111,35 @@ fn recognise(schedule: &str, kind: Kind, snapshot: &Snapshot) -> Option<(Subject
     (name_of(schedule, &subject, taken) == metadata.name).then_some((subject, taken))
 }
 
-fn quality(snapshot: &Snapshot, parts: &[&Snapshot], expendable: &BTreeSet<&String>) -> Quality {
-    let Some(status) = &snapshot.status else { return Quality::Empty };
-    if !snapshot.is_ready() {
-        let has_data = status.creation_time.is_some() && status.phase.as_deref() != Some("Failed");
-        return if has_data { Quality::Doubtful("it is not ready".to_owned()) } else { Quality::Empty };
+/// The name of a class of these parts that meets the condition.
+fn class_where(
+    parts: &[&Snapshot],
+    classes: &[SnapshotClass],
+    holds: fn(&SnapshotClass) -> bool,
+) -> Option<String> {
+    let mut names = classes.iter().filter(|class| holds(class)).map(|class| &class.metadata.name);
+    names
+        .find(|name| parts.iter().any(|part| part.spec.volume_snapshot_class_name.as_ref() == Some(name)))
+        .cloned()
+}
+
+fn quality(snapshot: &Snapshot, parts: &[&Snapshot], classes: &[SnapshotClass]) -> Quality {
+    let Some(status) = snapshot.status.as_ref().filter(|_| !snapshot.has_failed()) else {
+        return Quality::Empty;
+    };
+    if !snapshot.is_ready() && status.creation_time.is_none() {
+        return Quality::Empty;
     }
-    if parts.is_empty() || status.indications.iter().flatten().any(|it| it == "PartialSnapshot") {
-        return Quality::Doubtful("KubeVirt has left out a disk that has no VolumeSnapshotClass".to_owned());
+    let is_usable = |part: &&Snapshot| part.is_ready() && part.metadata.deletion_timestamp.is_none();
+    if !snapshot.is_ready() || parts.is_empty() || !parts.iter().all(is_usable) {
+        return Quality::Doubtful("it is not ready, or lacks a VolumeSnapshot".to_owned());
     }
-    let mut classes = parts.iter().filter_map(|part| part.spec.volume_snapshot_class_name.as_ref());
-    match classes.find(|class| expendable.contains(class)) {
+    if let Some(disk) = snapshot.excluded_disk() {
+        return Quality::Doubtful(format!(
+            "KubeVirt has left out the disk {disk}, which has no VolumeSnapshotClass"
+        ));
+    }
+    match class_where(parts, classes, SnapshotClass::is_expendable) {
         Some(class) => Quality::Doubtful(format!(
             "its class {class} has reservedPercent, so the server may give it up; make another class the default"
         )),
@@ -127,7 +148,21 @@ fn quality(snapshot: &Snapshot, parts: &[&Snapshot], expendable: &BTreeSet<&Stri
 }
 
 impl Snapshot {
+    /// KubeVirt has given it up and deletes its data, also if it still calls it ready.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Failed"))
+    }
+
     pub(crate) fn is_ready(&self) -> bool {
-        self.status.as_ref().is_some_and(|status| status.ready_to_use == Some(true))
+        !self.has_failed() && self.status.as_ref().is_some_and(|status| status.ready_to_use == Some(true))
+    }
+
+    /// Before 1.9, KubeVirt does not say that a snapshot is partial.
+    fn excluded_disk(&self) -> Option<&String> {
+        let excluded = self.status.as_ref()?.snapshot_volumes.as_ref()?.excluded_volumes.as_ref()?;
+        let disks = self.metadata.annotations.get(DISKS_ANNOTATION)?;
+        excluded
+            .iter()
+            .find(|name| name.starts_with(VM_STATE_LABEL) || disks.split(',').any(|disk| disk == *name))
     }
 }

@@ -136,8 +136,15 @@ pub(crate) struct SnapshotStatus {
     pub(crate) error: Option<Message>,
     /// These three only of a VM.
     pub(crate) phase: Option<String>,
-    pub(crate) indications: Option<Vec<String>>,
+    pub(crate) snapshot_volumes: Option<SnapshotVolumes>,
     pub(crate) conditions: Option<Vec<Condition>>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct SnapshotVolumes {
+    /// Also those that are no claims, such as that of cloud-init.
+    pub(crate) excluded_volumes: Option<Vec<String>>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -153,7 +160,9 @@ pub(crate) struct Condition {
 }
 
 #[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct SnapshotClass {
+    pub(crate) deletion_policy: Option<String>,
     pub(crate) metadata: Metadata,
     #[serde(default)]
     parameters: BTreeMap<String, String>,

@@ -65,6 +65,8 @@ impl fmt::Display for Subject {
 #[derive(Debug, Default)]
 pub(crate) struct Selection {
     pub(crate) subjects: Vec<Subject>,
+    /// The names of a VM's disks, by its UID.
+    pub(crate) disks: BTreeMap<String, Vec<String>>,
     pub(crate) failures: Vec<String>,
 }
 
@@ -98,7 +100,11 @@ impl Selector {
                 matched.push((Subject::of(Kind::Claim, &claim.metadata), vec![*disk]));
             }
         }
-        let mut selection = Selection { subjects: Vec::new(), failures: self.without_a_match(&matched) };
+        let mut selection = Selection {
+            subjects: Vec::new(),
+            disks: vms.iter().map(|vm| (vm.metadata.uid.clone(), vm.spec.disks())).collect(),
+            failures: self.without_a_match(&matched),
+        };
         for (subject, disks) in matched {
             match disks.iter().find(|(_, volume)| self.is_on_routeros(volume)) {
                 // A refusal would keep the guest frozen.

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use types::SCHEDULE_LABEL;
 
-use crate::made::{name_of, names_and_uids, parts_of_vms};
+use crate::made::{DISKS_ANNOTATION, name_of, names_and_uids, parts_of_vms};
 use crate::objects::{SNAPSHOTS, Snapshot, SnapshotStatus, list};
 use crate::run::Run;
 use crate::selection::{Kind, Subject};
@@ -25,10 +25,15 @@ const REFUSALS: [&str; 4] = [
 ];
 
 impl Run {
-    pub(crate) async fn take(&self, subject: &Subject) -> Result<()> {
+    /// `disks` are those of a VM.
+    pub(crate) async fn take(&self, subject: &Subject, disks: Option<&Vec<String>>) -> Result<()> {
         let (kind, namespace) = (subject.kind, &subject.namespace);
         let name = name_of(&self.schedule.name, subject, self.now);
-        let created = self.api.create(kind.snapshots(), namespace, &self.manifest(subject, &name)).await;
+        let mut manifest = self.manifest(subject, &name);
+        if let Some(disks) = disks {
+            manifest["metadata"]["annotations"][DISKS_ANNOTATION] = json!(disks.join(","));
+        }
+        let created = self.api.create(kind.snapshots(), namespace, &manifest).await;
         created.with_context(|| format!("cannot create a {}", kind.of_snapshot()))?;
         let (snapshot, why) = self.wait_for(subject, &name).await?;
         if snapshot.is_ready() {
@@ -82,7 +87,7 @@ impl Run {
                 };
             let status = snapshot.status.as_ref();
             // The reason is gone once KubeVirt has given up.
-            let has_failed = status.is_some_and(|status| status.phase.as_deref() == Some("Failed"));
+            let has_failed = snapshot.has_failed();
             last = status.and_then(|status| obstacle(status, has_failed)).unwrap_or(last);
             if REFUSALS.iter().any(|refusal| last.contains(refusal)) {
                 let reason = last.split_once("desc = ").map_or(last.as_str(), |(_, reason)| reason);

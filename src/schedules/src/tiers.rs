@@ -34,6 +34,16 @@ impl Tiers {
         self.kept.iter().all(|(period, _)| self.number(*period, taken) == self.number(*period, now))
     }
 
+    /// The number of the run's period at this time.
+    pub(crate) fn run_number(&self, time: i64) -> i64 {
+        self.kept.first().map_or(0, |(period, _)| self.number(*period, time))
+    }
+
+    /// How far back the longest tier reaches.
+    pub(crate) fn span_seconds(&self) -> i64 {
+        self.kept.iter().map(|(period, count)| period * *count as i64).max().unwrap_or_default()
+    }
+
     /// Which of these snapshots stay. The newest always does.
     pub(crate) fn keep(&self, taken: &BTreeSet<i64>) -> BTreeSet<i64> {
         let mut keep = BTreeSet::from_iter(taken.last().copied());

@@ -39,6 +39,10 @@ impl DetailsJson {
         Self::of_text(&serde_json::to_string(&details).ok()?)
     }
 
+    pub(crate) fn unknown() -> Option<Self> {
+        Self::of_text(r#"{"is_partial":true}"#)
+    }
+
     fn of_text(text: &str) -> Option<Self> {
         (text.len() <= MAX_DETAILS_BYTES).then(|| Self(text.into()))
     }

@@ -9,7 +9,7 @@ use types::{TrashDetails, VM_STATE_LABEL, VmIdentity, VolumeId};
 
 use super::Index;
 use crate::facts::{
-    Answer, ClaimFact, ClaimUse, DetailsJson, Key, Note, PodOwner, UnknownReason, VolumeFact,
+    Answer, ClaimFact, ClaimUse, DetailsJson, Key, Note, PodOwner, UnknownReason, VmiPhase, VolumeFact,
 };
 
 /// What `undelete` needs of a claim.
@@ -26,9 +26,30 @@ pub struct ClaimDetails {
 /// What was known of a claim when its deletion began, or when its VM was deleted.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Remembered {
-    vm: Option<VmIdentity>,
+    vm: Option<User>,
     is_superseded: bool,
     details: Option<DetailsJson>,
+}
+
+/// A VM that names a claim.
+#[derive(Debug, Clone)]
+struct User {
+    identity: VmIdentity,
+    /// The claim's data belongs to this identity. A VM that has not run may be a successor, whose predecessor's claims are
+    /// about to be collected as garbage.
+    is_confirmed: bool,
+}
+
+impl User {
+    fn confirmed(identity: VmIdentity) -> Self {
+        Self { identity, is_confirmed: true }
+    }
+
+    fn or_older(self, older: Self) -> Self {
+        let is_same_name = self.identity.name == older.identity.name;
+        let is_uncertain = !self.is_confirmed || self.identity.firmware_uuid.is_none();
+        if is_same_name && is_uncertain && older.identity.firmware_uuid.is_some() { older } else { self }
+    }
 }
 
 /// The name of the VM that uses a claim now, by the claim's namespace and name.
@@ -92,23 +113,28 @@ impl Index {
         let vms = [
             claim.and_then(|claim| self.present_vm(claim, users)),
             remembered.and_then(|it| it.vm.clone()),
-            written.and_then(|it| it.used.vm.clone()),
-            claim.and_then(|claim| claim.former_vm.as_deref().cloned()),
+            written.and_then(|it| it.used.vm.clone()).map(User::confirmed),
+            claim.and_then(|claim| claim.former_vm.as_deref().cloned()).map(User::confirmed),
         ];
         let details = [
             claim.and_then(|claim| claim.details.as_ref()),
             remembered.and_then(|it| it.details.as_ref()),
             written.and_then(|it| it.details.as_ref()),
         ];
+        let mut details = details.into_iter().flatten().next().cloned();
+        if written.is_none() {
+            // They have to replace those of the volume's previous claim.
+            details = details.or_else(DetailsJson::unknown);
+        }
         let is_superseded =
             remembered.is_some_and(|it| it.is_superseded) || written.is_some_and(|it| it.used.is_superseded);
         Some(Note {
             used: ClaimUse {
                 uid: uid.clone(),
-                vm: vms.into_iter().flatten().reduce(completed),
+                vm: vms.into_iter().flatten().reduce(User::or_older).map(|vm| vm.identity),
                 is_superseded,
             },
-            details: details.into_iter().flatten().next().cloned(),
+            details,
         })
     }
 
@@ -130,18 +156,22 @@ impl Index {
         users
     }
 
-    fn present_vm(&self, claim: &ClaimFact, users: &Users<'_>) -> Option<VmIdentity> {
+    fn present_vm(&self, claim: &ClaimFact, users: &Users<'_>) -> Option<User> {
         // The VM that names a claim which is being deleted may be a successor, with another identity.
         if claim.terminating {
             return None;
         }
         let user = users.get(&(claim.namespace.as_str(), claim.name.as_str())).copied();
         let name = claim.state_of.as_deref().or(user)?;
+        let vmi = self.vmis.last_of(&claim.namespace, name);
+        let defined = self.vms.last_of(&claim.namespace, name).map(|vm| &vm.identity);
         // Before KubeVirt 1.6, only the VMI has a UUID.
-        let running = self.vmis.last_of(&claim.namespace, name).map(|vmi| vmi.identity.clone());
-        let defined = self.vms.last_of(&claim.namespace, name).map(|vm| vm.identity.clone());
-        let named = VmIdentity { name: name.to_owned(), ..VmIdentity::default() };
-        [running, defined, Some(named)].into_iter().flatten().reduce(completed)
+        let mut identities = vmi.map(|vmi| &vmi.identity).into_iter().chain(defined);
+        let identity = identities.find(|identity| identity.firmware_uuid.is_some()).cloned();
+        let identity =
+            identity.unwrap_or_else(|| VmIdentity { name: name.to_owned(), ..VmIdentity::default() });
+        let has_run = vmi.is_some_and(|vmi| vmi.phase != VmiPhase::Starting);
+        Some(User { is_confirmed: has_run || claim.former_vm.as_deref() == Some(&identity), identity })
     }
 
     /// Before a VM or a VMI leaves the index.
@@ -176,7 +206,7 @@ impl Index {
         let Some(claim) = self.claims.last_of(namespace, name) else { return };
         if !claim.terminating {
             remembered.is_superseded =
-                remembered.vm.as_ref().is_some_and(|vm| self.has_newer_state(claim, vm));
+                remembered.vm.as_ref().is_some_and(|vm| self.has_newer_state(claim, &vm.identity));
         }
         remembered.details.clone_from(&claim.details);
         self.remembered.insert(uid, remembered);
@@ -187,7 +217,7 @@ impl Index {
         let claim = self.claims.last_of(namespace, name).filter(|claim| claim.details.is_some())?;
         let mut remembered = self.remembered.get(&claim.uid).cloned().unwrap_or_default();
         let present = self.present_vm(claim, &self.vms_by_claim(Some(namespace), Some(name)));
-        remembered.vm = [present, remembered.vm].into_iter().flatten().reduce(completed);
+        remembered.vm = [present, remembered.vm].into_iter().flatten().reduce(User::or_older);
         Some((claim.uid.clone(), remembered))
     }
 
@@ -203,12 +233,4 @@ impl Index {
             is_state && (!is_labelled || other.created >= claim.created)
         })
     }
-}
-
-/// The fresher identity, with what only the older one knows of the same VM.
-fn completed(fresher: VmIdentity, older: VmIdentity) -> VmIdentity {
-    if fresher.name == older.name && fresher.firmware_uuid.is_none() {
-        return VmIdentity { firmware_serial: fresher.firmware_serial.or(older.firmware_serial), ..older };
-    }
-    fresher
 }

@@ -134,6 +134,13 @@ impl VmSpec {
         self.instance()?.domain.as_ref()?.firmware.as_ref()
     }
 
+    /// The names of the volumes that a complete snapshot has.
+    pub fn disks(&self) -> Vec<String> {
+        let is_disk =
+            |volume: &VmiVolume| volume.persistent_volume_claim.is_some() || volume.data_volume.is_some();
+        self.volumes().filter(is_disk).map(|volume| volume.name).collect()
+    }
+
     /// The claims that the VM writes to. It only reads that of an ephemeral disk, which other VMs may share.
     pub fn claims(&self) -> Vec<String> {
         self.volumes().filter(|volume| volume.ephemeral.is_none()).filter_map(VmiVolume::claim).collect()

@@ -112,6 +112,33 @@ async fn a_successor_does_not_lend_its_identity_or_its_labels() {
 }
 
 #[tokio::test]
+async fn a_successor_that_is_seen_before_the_claims_deletion_counts_only_once_it_has_run() {
+    let ([volume, root], data) = (claim("root", json!({})), claim("data", json!({VM_STATE_LABEL: "web"})));
+    let fixture = Fixture::with(&[&[volume, root.clone(), vm_with("first")], &data]).await;
+    fixture.delete(Kind::Vm, &vm_with("first")).await;
+    fixture.create(Kind::Vm, &vm_with("second")).await;
+    fixture.delete(Kind::Claim, &root).await;
+    assert_eq!(fixture.details("root").vm, identity("first"));
+    assert_eq!(fixture.details("data").vm, identity("first"));
+    fixture.create(Kind::Vmi, &vmi("web", "a", "1Gi", &[])).await;
+    assert_eq!(fixture.details("data").vm, identity("second"));
+}
+
+#[tokio::test]
+async fn a_new_claim_without_details_does_not_inherit_the_note_of_the_previous_one() {
+    let [mut volume, mut root] = claim("root", json!({}));
+    volume["metadata"]["annotations"] = json!({
+        "rds.csi.srvlab.io/claim-use": r#"{"uid":"previous"}"#,
+        "rds.csi.srvlab.io/claim-details": r#"{"labels":{"of":"previous"}}"#,
+    });
+    root["metadata"]["annotations"] = json!({"volume.kubernetes.io/storage-provisioner": "other"});
+    let fixture = Fixture::with(&[&[volume, root]]).await;
+    fixture.keep_notes(|| true);
+    fixture.until_noted(r#"{\"uid\":\"uid-of-root"#).await;
+    assert_eq!(json!(fixture.restarted().await.details("root")), json!({"is_partial": true}));
+}
+
+#[tokio::test]
 async fn a_migration_supersedes_the_state_that_the_vm_has_left() {
     let is_state = json!({VM_STATE_LABEL: "web"});
     let state = |age: &str, labels: &Value| claim(&format!("persistent-state-for-web-{age}"), labels.clone());

@@ -12,8 +12,8 @@ use testkit::objects::{NAMESPACE, bound_claim};
 use crate::command::ScheduleArguments;
 use crate::run::{Run, Schedule};
 
-pub(super) const SNAPSHOTS: &str = "/apis/snapshot.storage.k8s.io/v1/volumesnapshots";
-pub(super) const VM_SNAPSHOTS: &str = "/apis/snapshot.kubevirt.io/v1beta1/virtualmachinesnapshots";
+const SNAPSHOTS: &str = "/apis/snapshot.storage.k8s.io/v1/volumesnapshots";
+const VM_SNAPSHOTS: &str = "/apis/snapshot.kubevirt.io/v1beta1/virtualmachinesnapshots";
 /// Sunday, 3 January 2027, at 02:00.
 const FIRST_RUN: i64 = 1_798_941_600;
 pub(super) const DAY: i64 = 86_400;
@@ -65,6 +65,11 @@ impl Cluster {
         Self { server: SimulatedApiServer::start(objects.into_iter().chain([job])).await.unwrap() }
     }
 
+    pub(super) fn new_run(&self, schedule: Schedule, seconds: i64) -> Run {
+        let api = Requests(observer::connect_anonymously(&self.server.url()).unwrap());
+        Run::new(api, schedule, FIRST_RUN + seconds)
+    }
+
     /// Runs the schedule `s` this long after its first run. All snapshots become ready.
     pub(super) async fn run(&self, flags: &str, seconds: i64) -> Vec<String> {
         self.run_with(schedule(&format!("--name s {flags}")).unwrap(), seconds, |_| ready()).await
@@ -77,8 +82,7 @@ impl Cluster {
         seconds: i64,
         status: impl Fn(&str) -> Value,
     ) -> Vec<String> {
-        let api = Requests(observer::connect_anonymously(&self.server.url()).unwrap());
-        let run = Run::new(api, schedule, FIRST_RUN + seconds);
+        let run = self.new_run(schedule, seconds);
         let mut seen = BTreeSet::from_iter(self.names());
         let controllers = async {
             loop {

@@ -2,6 +2,7 @@
 
 mod cluster;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cluster::{Cluster, DAY, claim, ready, refused, schedule, vm};
@@ -180,10 +181,11 @@ async fn a_refused_snapshot_of_a_vm_is_deleted_so_that_the_guest_thaws() {
 async fn a_partial_or_expendable_snapshot_does_not_replace_a_good_one() {
     let cluster = Cluster::with([&claim("root")[..], &[vm("web", &["root"])]].concat()).await;
     cluster.run(KEEP_ONE, 0).await;
-    let partial = |_: &str| json!({"readyToUse": true, "indications": ["PartialSnapshot"]});
+    let partial =
+        |_: &str| json!({"readyToUse": true, "snapshotVolumes": {"excludedVolumes": ["cloud-init", "root"]}});
     for day in [1, 2] {
         let failures = cluster.run_with(keep_one(), day * DAY, partial).await;
-        assert!(failures.concat().contains("KubeVirt has left out a disk"), "{failures:?}");
+        assert!(failures.concat().contains("KubeVirt has left out the disk root"), "{failures:?}");
     }
     assert_eq!(cluster.days(), [3, 5]);
 
@@ -191,6 +193,62 @@ async fn a_partial_or_expendable_snapshot_does_not_replace_a_good_one() {
         "metadata": {"name": "of-vms"}, "parameters": {"reservedPercent": "10"}})]);
     let failures = cluster.run(KEEP_ONE, 3 * DAY).await;
     assert!(failures.concat().contains("its class of-vms has reservedPercent"), "{failures:?}");
+}
+
+#[tokio::test]
+async fn a_snapshot_that_kubevirt_gives_up_as_it_becomes_ready_has_failed() {
+    let cluster = Cluster::with([&claim("root")[..], &[vm("web", &["root"])]].concat()).await;
+    let complete =
+        |_: &str| json!({"readyToUse": true, "snapshotVolumes": {"excludedVolumes": ["cloud-init"]}});
+    assert_eq!(cluster.run_with(keep_one(), 0, complete).await, NONE);
+    let failures =
+        cluster.run_with(keep_one(), DAY, |_| json!({"readyToUse": true, "phase": "Failed"})).await;
+    assert!(failures.concat().contains("was not ready in time"), "{failures:?}");
+    assert_eq!(cluster.days(), [3]);
+}
+
+#[tokio::test]
+async fn a_class_that_retains_expired_snapshots_is_a_failure() {
+    let class = json!({"apiVersion": "snapshot.storage.k8s.io/v1", "kind": "VolumeSnapshotClass",
+                       "metadata": {"name": "of-vms"}, "deletionPolicy": "Retain"});
+    let cluster = Cluster::with([&claim("root")[..], &[vm("web", &["root"]), class]].concat()).await;
+    let failures = cluster.run(KEEP_ONE, 0).await;
+    assert!(
+        failures.concat().starts_with("VM vms/web: the class of-vms has deletionPolicy Retain"),
+        "{failures:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_deleted_claim_keeps_its_snapshots_for_the_longest_tier_and_then_its_last_one() {
+    let (flags, [volume, gone]) = ("--label backup=yes --daily 3", claim("gone"));
+    let cluster = Cluster::with([claim("web"), claim("unselected"), [volume, gone.clone()]].concat()).await;
+    for day in 0..3 {
+        cluster.run(flags, day * DAY).await;
+    }
+    cluster.server.delete(gone);
+    cluster.server.put(edited(claim("unselected"), |_, claim| claim["metadata"]["labels"] = json!({})));
+    cluster.run(flags, 5 * DAY).await;
+    assert_eq!(cluster.days()[..6], [3, 4, 5, 3, 4, 5]);
+    assert_eq!(cluster.run(flags, 6 * DAY).await, NONE);
+    assert_eq!(cluster.days()[..4], [5, 3, 4, 5]);
+    assert!(cluster.marked().iter().all(|name| name.starts_with("s-web")), "the others go into the trash");
+}
+
+#[tokio::test]
+async fn those_that_keep_failing_come_last_and_take_turns() {
+    let cluster = Cluster::with(["a", "b", "c", "z"].map(claim).concat()).await;
+    let mut next_to_served = BTreeSet::new();
+    for day in 0..3 {
+        let status = |name: &str| if name.starts_with("s-z") { ready() } else { refused() };
+        cluster.run_with(keep_one(), day * DAY, status).await;
+        let next = cluster.new_run(keep_one(), (day + 1) * DAY);
+        let subjects = next.select().await.unwrap().subjects;
+        let due = next.due(&subjects, &next.made().await.unwrap());
+        assert_eq!(due[0].name, "z");
+        next_to_served.insert(due[1].name.clone());
+    }
+    assert_eq!(Vec::from_iter(next_to_served), ["a", "b", "c"]);
 }
 
 #[tokio::test]
