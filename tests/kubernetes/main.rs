@@ -62,6 +62,8 @@ enum Scenario {
     Upgrade,
     /// At the end, because it replaces the appliance, as [`Self::LastRelease`] does.
     Linux,
+    /// Uses the server of [`Self::Linux`], or starts one.
+    Yesterday,
     LastRelease,
 }
 
@@ -82,6 +84,7 @@ impl Scenario {
             Self::GoDriver => operation::go_driver::run(cluster).await,
             Self::Upgrade => operation::upgrade::run(cluster).await,
             Self::Linux => volumes::linux::run(cluster).await,
+            Self::Yesterday => volumes::yesterday::run(cluster).await,
             Self::LastRelease => operation::last_release::run(cluster).await,
         }
     }

@@ -15,6 +15,10 @@ pub(crate) const VMIS: &str = "virtualmachineinstances.kubevirt.io";
 pub(crate) const VOLUME_SNAPSHOTS: &str = "volumesnapshots.snapshot.storage.k8s.io";
 pub(crate) const SNAPSHOT_CONTENTS: &str = "volumesnapshotcontents.snapshot.storage.k8s.io";
 
+/// The annotations of a VM whose TPM and EFI state `undelete` has replaced: the firmware UUID that it had, and the entry with that state.
+pub(crate) const REPLACED_UUID: &str = "rds.csi.srvlab.io/replaced-firmware-uuid";
+pub(crate) const REPLACED_STATE: &str = "rds.csi.srvlab.io/replaced-state";
+
 pub(crate) type Labels = BTreeMap<String, String>;
 
 #[derive(Debug, Clone, Default, Deserialize)]

@@ -21,8 +21,8 @@ pub(crate) enum Source {
     Own(String),
     /// A snapshot or an entry of the trash that Kubernetes' names tie to the claim, although it may be of an earlier volume.
     Related(String),
-    /// What the volume had before its last rollback.
-    Undo,
+    /// What the claim had before its last rollback. The entry is named if the claim has got another volume since.
+    Undo(Option<String>),
 }
 
 #[derive(Debug)]
@@ -64,7 +64,7 @@ impl Replacement<'_> {
         })?;
         self.request(LIMIT, &[]).map_err(|error| {
             if REFUSALS.iter().any(|code| error.to_string().contains(code)) {
-                return error.context("the data is unchanged");
+                return error;
             }
             error.context("the leader may still be at work; repeat the command to complete it")
         })
@@ -86,7 +86,8 @@ impl Target {
         match &self.source {
             Source::Own(id) => vec![format!("{volume}={id}")],
             Source::Related(id) => vec![format!("{volume}={id}"), format!("--of-any-volume={volume}")],
-            Source::Undo => vec![format!("{volume}=undo")],
+            Source::Undo(None) => vec![format!("{volume}=undo")],
+            Source::Undo(Some(entry)) => vec![format!("{volume}=undo:{entry}")],
         }
     }
 }

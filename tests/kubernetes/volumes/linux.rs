@@ -20,10 +20,8 @@ pub(crate) const SSH_PORT: u16 = 2223;
 pub(crate) const NVME_PORT: u16 = 4420;
 
 pub(crate) async fn run(cluster: &mut Cluster) -> Result<()> {
-    cluster.helm_uninstall()?;
-    cluster.empty_ledgers()?;
     cluster.apply_file(&built("snapshot-metadata-crd.yaml")?)?;
-    install(cluster, &["snapshots.changedBlocks=true"])?;
+    replace_appliance(cluster, &["snapshots.changedBlocks=true"])?;
     changed_blocks::run(cluster).await?;
     cluster.run_page("docs/snapshots.md")?;
     bench_preallocated(cluster)?;
@@ -44,6 +42,13 @@ fn bench_preallocated(cluster: &Cluster) -> Result<()> {
     cluster.print(&printed);
     ensure!(printed.contains("% of 1.0 GiB written") && printed.contains("On node node-b, written is"));
     Ok(())
+}
+
+/// [`install`] in place of the driver with the simulator.
+pub(super) fn replace_appliance(cluster: &mut Cluster, settings: &[&str]) -> Result<()> {
+    cluster.helm_uninstall()?;
+    cluster.empty_ledgers()?;
+    install(cluster, settings)
 }
 
 /// [`install`] in a cluster that has had no appliance and no driver.

@@ -8,3 +8,4 @@ pub(crate) mod linux;
 pub(crate) mod migration;
 pub(crate) mod pods;
 pub(crate) mod sidecars;
+pub(crate) mod yesterday;

@@ -56,6 +56,8 @@ struct Plan {
     targets: Vec<Target>,
     /// What it leaves as it is, and why.
     notes: Vec<String>,
+    /// The claims of an earlier rollback of which only others were undone.
+    half_undone: Vec<String>,
 }
 
 pub(crate) fn run(kubectl: &Kubectl, subject: &Subject) -> Result<String> {
@@ -106,20 +108,25 @@ fn plan_of_claim(kubectl: &Kubectl, claim: &Claim, snapshot: Option<&str>) -> Re
     let volume = volume_of(kubectl, claim)?;
     let source = match snapshot {
         Some(name) => snapshots::source(kubectl, claim, name, claim.name())?,
-        None => Source::Undo,
+        None => Source::Undo(None),
     };
     let targets = vec![Target { claim: claim.name().to_owned(), volume, source }];
-    Ok(Plan { namespace: claim.namespace().to_owned(), targets, notes: Vec::new() })
+    Ok(Plan { namespace: claim.namespace().to_owned(), targets, ..Plan::default() })
 }
 
 fn carry_out(kubectl: &Kubectl, plan: Plan, kind: &str, options: &Options) -> Result<String> {
-    let Plan { namespace, targets, notes } = plan;
+    let Plan { namespace, targets, notes, half_undone } = plan;
     let controller = kubectl.controller()?;
     let replacement = Replacement { kubectl, controller: &controller, namespace: &namespace, targets };
     let planned = replacement.plan().context("nothing was changed")?;
     let is_repeated = |one: &RolledBack| one.state == "unchanged";
-    // The ledger recognises a repeated undoing only for the volumes that the VM had at the rollback.
+    // A volume that was used since would go back to the snapshot by itself.
     if planned.iter().all(is_repeated) || options.undo && planned.iter().any(is_repeated) {
+        ensure!(
+            half_undone.is_empty(),
+            "nothing was changed: only a part of the VM's rollback was undone; run `kubectl rds rollback pvc --undo` for {}",
+            half_undone.join(", ")
+        );
         return Ok(format!(
             "Nothing was changed: this is done already, and {} was not used since.\n",
             options.name

@@ -138,6 +138,10 @@ pub(super) fn check_names(namespace: &str, name: &str) -> Result<()> {
     Ok(())
 }
 
+fn deleted_at(entry: &TrashEntry) -> Timestamp {
+    Timestamp::from_millisecond(entry.deleted_unix_ms.cast_signed()).unwrap_or_default()
+}
+
 fn is_label(text: &str) -> bool {
     let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
     !text.is_empty() && text.trim_matches('-') == text && text.bytes().all(is_allowed)
@@ -243,7 +247,7 @@ fn matching<'a>(
         ),
     };
     let times = options.since.unwrap_or(Timestamp::MIN)..options.before.unwrap_or(Timestamp::MAX);
-    let in_time = || trash.entries.iter().filter(|entry| times.contains(&time(entry.deleted_unix_ms)));
+    let in_time = || trash.entries.iter().filter(|entry| times.contains(&deleted_at(entry)));
     let mut found = Vec::from_iter(in_time().filter(|entry| is_claim(entry, namespace, name)));
     // A snapshot often has the name of its claim or VM.
     if !options.without_snapshots && (name.is_none() || found.is_empty()) {

@@ -1,6 +1,6 @@
 //! Gives each claim its data.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::choice::Wanted;
 use super::places::{self, Place, Step};
-use super::{Cluster, cdi, objects, swap};
+use super::{Cluster, cdi, objects, swap, vms};
 use crate::kubectl::{self, CTL_DEADLINE, FIELD_MANAGER, Kubectl};
 use crate::objects::{Claim, Labels};
 use crate::replacement::{Replacement, Source, Target};
@@ -24,17 +24,29 @@ pub(super) fn bring_back(cluster: Cluster<'_>, steps: &[Step]) -> Vec<Result<Str
             Err(error) => outcomes.extend(group.into_iter().map(|index| (index, Err(anyhow!("{error:#}"))))),
         }
     }
-    // A VM starts when it gets the claim that it waits for. By then, all of its others must have their data.
-    for place in [Place::Unfit, Place::Own, Place::Pending] {
-        for (index, step) in steps.iter().enumerate().filter(|(_, step)| step.place == place) {
-            let failed = BTreeSet::from_iter(
-                outcomes.iter().filter(|(_, one)| one.is_err()).map(|(at, _)| group_of(&steps[*at])),
-            );
-            outcomes.insert(
-                index,
-                begin(cluster, step, failed.contains(&group_of(step))).map(|()| String::new()),
-            );
+    // Out of the trash, a volume cannot expire, even if it does not get its claim now.
+    let mut volumes = Vec::new();
+    for (index, step) in steps.iter().enumerate().filter(|(_, step)| step.place != Place::Bound) {
+        let words = ["undelete-volume", step.wanted.appliance(), step.wanted.id(), CTL_DEADLINE];
+        match cluster.controller.ctl_strictly::<UndeleteReply>(&words) {
+            Ok(volume) => volumes.push((index, step, volume)),
+            Err(error) => drop(outcomes.insert(index, Err(error))),
         }
+    }
+    // A VM starts when it gets the last disk that it waits for. By then, it must have all its other data.
+    volumes.sort_by_key(|(_, step, _)| (step.wanted.state_of().is_none(), step.place != Place::Unfit));
+    for (index, step, volume) in volumes {
+        let failed =
+            outcomes.iter().find(|(at, one)| one.is_err() && group_of(&steps[**at]) == group_of(step));
+        let outcome = match failed {
+            Some((at, _)) => Err(anyhow!(
+                "its VM would start without {}; to bring it back by itself, name its entry {}",
+                steps[*at].wanted,
+                step.wanted.id()
+            )),
+            None => begin(cluster, step, &volume).map(|()| String::new()),
+        };
+        outcomes.insert(index, outcome);
     }
     let until = kubectl::patience();
     let end = |(step, outcome): (&Step, Result<String>)| {
@@ -81,7 +93,11 @@ fn replace(cluster: Cluster<'_>, steps: &[Step], group: &[usize]) -> Result<Vec<
     for index in group {
         annotate(cluster.kubectl, &steps[*index].wanted)?;
     }
-    Ok(replacement(cluster, steps, group).apply()?.into_iter().map(|done| done.kept_entry_id).collect())
+    let done = replacement(cluster, steps, group).apply()?;
+    for (index, done) in group.iter().zip(&done) {
+        vms::note_replaced_state(cluster.kubectl, &steps[*index].wanted, &done.kept_entry_id)?;
+    }
+    Ok(done.into_iter().map(|done| done.kept_entry_id).collect())
 }
 
 /// The VM may not exist yet.
@@ -95,16 +111,12 @@ fn patch(kubectl: &Kubectl, wanted: &Wanted, change: &serde_json::Value) -> Resu
 }
 
 /// The claim comes first, so that the PersistentVolume can name its UID: no other claim of that name can get the data.
-fn begin(cluster: Cluster<'_>, step: &Step, has_vm_failed: bool) -> Result<()> {
-    let (Cluster { kubectl, controller }, wanted) = (cluster, &step.wanted);
-    let is_awaited = step.place == Place::Pending;
-    ensure!(!(is_awaited && has_vm_failed), "its VM would start without another claim's data");
-    let volume: UndeleteReply =
-        controller.ctl_strictly(&["undelete-volume", wanted.appliance(), wanted.id(), CTL_DEADLINE])?;
+fn begin(cluster: Cluster<'_>, step: &Step, volume: &UndeleteReply) -> Result<()> {
+    let (kubectl, wanted) = (cluster.kubectl, &step.wanted);
     match (&step.claim, step.place) {
         (None, _) => {
             ensure!(places::claim_of(kubectl, wanted)?.is_none(), places::name_is_taken(wanted));
-            kubectl.create(&[objects::claim(wanted, &volume)], &[FIELD_MANAGER])?;
+            kubectl.create(&[objects::claim(wanted, volume)], &[FIELD_MANAGER])?;
             disown(kubectl, wanted)?;
         }
         (Some(claim), Place::Pending) => reserve(kubectl, wanted, claim)?,
@@ -123,7 +135,7 @@ fn begin(cluster: Cluster<'_>, step: &Step, has_vm_failed: bool) -> Result<()> {
         }
         None => {
             let class = cluster.class(&wanted.class)?;
-            kubectl.create(&[objects::persistent_volume(wanted, &volume, &claim, &class)], &[])?;
+            kubectl.create(&[objects::persistent_volume(wanted, volume, &claim, &class)], &[])?;
         }
     }
     Ok(())

@@ -9,10 +9,10 @@ use serde_json::json;
 use types::VmIdentity;
 
 use super::choice::Wanted;
-use super::places::{self, Step};
+use super::places::{self, Place, Step};
 use super::{Options, objects};
 use crate::kubectl::{Kubectl, OF_DRIVER};
-use crate::objects::{Claim, VMIS, VMS, Vm, Vmi, WebhookConfiguration};
+use crate::objects::{Claim, REPLACED_STATE, REPLACED_UUID, VMIS, VMS, Vm, Vmi, WebhookConfiguration};
 use crate::time;
 
 /// A GitOps tool may create a VM again before the volumes of the deleted one have reached the trash.
@@ -26,6 +26,8 @@ pub(super) struct Identity {
     present_uuid: Option<String>,
     /// Whether the controllers' webhook would give the firmware to a new VM.
     has_webhook: bool,
+    /// Whether the VM's present state goes into the trash.
+    replaces_state: bool,
 }
 
 fn vm_named(kubectl: &Kubectl, namespace: &str, name: &str) -> Result<Option<Vm>> {
@@ -89,7 +91,7 @@ fn was_created_again(kubectl: &Kubectl, state: &Wanted, name: &str, all: &[Wante
 pub(super) fn identities(kubectl: &Kubectl, steps: &[Step], options: &Options) -> Result<Vec<Identity>> {
     let mut found: Vec<Identity> = Vec::new();
     // The states come first, and decide.
-    for Step { wanted, .. } in steps {
+    for Step { wanted, place, .. } in steps {
         let (namespace, Some(former)) = (&wanted.namespace, wanted.identity()) else { continue };
         let name = &former.name;
         if found.iter().any(|one| one.namespace == *namespace && one.former.name == *name) {
@@ -104,6 +106,7 @@ pub(super) fn identities(kubectl: &Kubectl, steps: &[Step], options: &Options) -
         let identity = Identity {
             namespace: namespace.clone(),
             former: former.clone(),
+            replaces_state: wanted.state_of().is_some() && *place == Place::Bound,
             has_webhook: vm.is_none() && has_webhook(kubectl, namespace),
             present_uuid: vm.map(|vm| vm.firmware().uuid.clone()),
         };
@@ -127,6 +130,17 @@ fn may_get_identity(kubectl: &Kubectl, vm: &Vm, wanted: &Wanted) -> Result<bool>
     }
     let has_disk = vm.volumes().iter().any(|volume| volume.claim() == Some(&wanted.name));
     Ok(has_disk && present_state(kubectl, &wanted.namespace, vm.name())?.is_none())
+}
+
+/// Ties the VM's replaced UUID to the entry with the replaced state, so that the undoing of a later rollback is not refused.
+pub(super) fn note_replaced_state(kubectl: &Kubectl, state: &Wanted, entry: &str) -> Result<()> {
+    let (namespace, Some(name)) = (&state.namespace, state.state_of()) else { return Ok(()) };
+    let vm = vm_named(kubectl, namespace, name)?.unwrap_or_default();
+    if vm.annotation(REPLACED_UUID).is_none() || vm.annotation(REPLACED_STATE).is_some() {
+        return Ok(());
+    }
+    let change = json!({"metadata": {"annotations": {REPLACED_STATE: entry}}});
+    kubectl.patch(&[&format!("{VMS}/{name}"), &format!("--namespace={namespace}")], &change)
 }
 
 /// It only decides a remark, so a user who may not list webhooks gets the careful one.
@@ -162,7 +176,11 @@ impl Identity {
         }
         let VmIdentity { name, firmware_uuid, firmware_serial } = &self.former;
         let firmware = objects::without_nulls(json!({"uuid": firmware_uuid, "serial": firmware_serial}));
-        let change = json!({"spec": {"template": {"spec": {"domain": {"firmware": firmware}}}}});
+        let mut change = json!({"spec": {"template": {"spec": {"domain": {"firmware": firmware}}}}});
+        if self.replaces_state {
+            change["metadata"] =
+                json!({"annotations": {REPLACED_UUID: self.present_uuid, REPLACED_STATE: null}});
+        }
         kubectl.patch(&[&format!("{VMS}/{name}"), &format!("--namespace={}", self.namespace)], &change)?;
         self.refuse_other_instance(kubectl)
     }

@@ -13,6 +13,8 @@ const STATE: &str = "persistent-state-for-web-b";
 const OF_CLAIM: &str = "rollback pvc root -n shop --to of-root";
 const OF_VM: &str = "rollback vm web -n shop --to monday";
 
+const UNDO: &str = "rollback vm web -n shop --undo";
+
 /// Answers with a row for each target. The file `row` has its fields, and `refusal` an error.
 const CTL: &str = r#"[ $3 = rollback ] || exec cat $3
 case $* in *--dry-run*) row=$(cat row) ;; *) row='{"state": "done", "kept_entry_id": "pvc-kept"}'; cat failure >&2 2>/dev/null && exit 1 ;; esac
@@ -225,15 +227,15 @@ fn with_replaced_data() -> Cluster {
 
 #[test]
 fn an_undoing_takes_exactly_the_claims_of_the_last_rollback() {
-    const UNDO: &str = "rollback vm web -n shop --undo";
     let cluster = with_replaced_data();
     expect(&cluster, UNDO, 0, &["The rollback is undone"]);
-    assert_eq!(targets(&cluster), format!("pvc-root=undo pvc-{STATE}=pvc-3"));
+    assert_eq!(targets(&cluster), format!("pvc-{STATE}=undo:pvc-3 pvc-root=undo"));
 
     for (pointer, value, expected) in [
         ("/entries/2/rollback_id", json!("first"), "the trash has the data of only 1"),
         ("/entries/1/early_removal", json!({"reason": "of a guest"}), "because of a guest"),
         ("/entries/1/kind", json!("replacing"), "is not complete"),
+        ("/entries/2/names", Value::Null, "the claim of the entry pvc-3 is unknown"),
         ("/problems", json!({"fast": "timed out"}), "the trash of fast is unknown"),
     ] {
         let cluster = with_replaced_data();
@@ -244,6 +246,31 @@ fn an_undoing_takes_exactly_the_claims_of_the_last_rollback() {
 
     let cluster = with_replaced_data();
     cluster.write("row", r#"{"state": "unchanged"}"#);
+    expect(&cluster, UNDO, 1, &["only a part of the VM's rollback was undone", "for data"]);
+    change(&cluster, "trash", "/entries/0/rollback_volumes", json!(1));
     expect(&cluster, UNDO, 0, &["this is done already"]);
     assert_eq!(cluster.changes(), [""; 0]);
+}
+
+#[test]
+fn an_entry_without_names_is_undone_by_its_volume() {
+    let cluster = with_replaced_data();
+    change(&cluster, "trash", "/entries/1/names", Value::Null);
+    expect(&cluster, UNDO, 0, &[]);
+    assert!(targets(&cluster).contains("pvc-root=undo"));
+}
+
+#[test]
+fn the_state_of_a_successor_comes_back_only_with_its_firmware() {
+    for (uuid, entry, code) in [
+        ("new", json!("pvc-3"), 1),
+        ("new", Value::Null, 1),
+        ("new", json!("pvc-0"), 0),
+        ("u", json!("pvc-3"), 0),
+    ] {
+        let cluster = with_replaced_data();
+        let annotations = json!({"rds.csi.srvlab.io/replaced-firmware-uuid": uuid, "rds.csi.srvlab.io/replaced-state": entry});
+        change(&cluster, "virtualmachines.kubevirt.io/web", "/metadata/annotations", annotations);
+        expect(&cluster, UNDO, code, if code == 0 { &[] } else { &["firmware.uuid from u to new"] });
+    }
 }

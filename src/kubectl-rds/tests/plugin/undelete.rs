@@ -227,6 +227,16 @@ fn what_was_removed_early_is_named_and_holds_up_no_other_claim() {
     );
 }
 
+#[test]
+fn a_vm_gets_no_claim_while_one_of_its_volumes_cannot_come_back() {
+    let state = entry("pvc-2", "persistent-state-for-web-a", json!({}));
+    let cluster = with_entries(json!([entry("pvc-1", "root", json!({})), state]));
+    cluster.set_ctl("[ $3$5 != undelete-volumepvc-2 ] && cat $3");
+    let (status, output) = cluster.run("undelete shop/web");
+    assert!(status == 1 && output.contains("shop/root: its VM would start without"), "{output}");
+    expect_changes(&cluster, &["undelete-volume default pvc-2", "undelete-volume default pvc-1"]);
+}
+
 /// The VM has a state, and the trash has another one, and the VM's disk.
 fn with_two_states(uuid: &str, created: &str) -> Cluster {
     let old = entry("pvc-2", "persistent-state-for-web-a", of_vm());
@@ -270,6 +280,7 @@ fn a_vm_that_was_created_again_gets_its_firmware_and_then_all_its_data_at_once()
             uuid == "new",
             "{changes:?}"
         );
+        assert_eq!(changes[0].contains(r#"replaced-firmware-uuid":"new""#), uuid == "new");
         let last = changes.last().unwrap();
         assert!(
             last.contains("pvc-persistent-state-for-web-b=pvc-2") && last.contains("pvc-root=pvc-1"),
