@@ -148,6 +148,7 @@ async fn a_young_entry_gives_way_only_to_a_vms_state_and_then_stays_listed() -> 
         let claim = |name: &str| {
             let mut request = create(name, 10 * MIB);
             request.parameters.insert("csi.storage.k8s.io/pvc/name".into(), name.into());
+            request.parameters.insert("csi.storage.k8s.io/pvc/namespace".into(), "shop".into());
             request
         };
         let volume = retry("create", || csi.create(claim("database"))).await?.volume_id;
