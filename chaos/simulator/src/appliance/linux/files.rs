@@ -131,13 +131,23 @@ pub(super) struct Flock {
     pub(super) wanted_until: u64,
 }
 
+/// From the record of an entry of the trash.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct EntryTimes {
+    /// Since 1970.
+    pub(super) deleted_at_ms: u64,
+    pub(super) keep_seconds: u64,
+    /// What a rollback has replaced is held for a day, whatever the pool's setting is.
+    pub(super) is_replaced: bool,
+}
+
 #[derive(Debug)]
 pub(super) struct File {
     pub(super) inode: u64,
     space: Arc<Space>,
     content: Mutex<Content>,
     pub(super) flock: Mutex<Flock>,
-    times_of_entry: OnceLock<Option<(u64, u64)>>,
+    times_of_entry: OnceLock<Option<EntryTimes>>,
 }
 
 impl File {
@@ -150,12 +160,15 @@ impl File {
         lock(&self.content)
     }
 
-    /// Of the record of an entry of the trash: its deletion in ms since 1970, and the seconds for which it is kept. Such a record
-    /// is replaced, and never overwritten.
-    pub(super) fn times_of_entry(&self) -> Option<(u64, u64)> {
+    /// The record of an entry is never overwritten, so it is parsed once.
+    pub(super) fn times_of_entry(&self) -> Option<EntryTimes> {
         *self.times_of_entry.get_or_init(|| {
             let record: serde_json::Value = serde_json::from_slice(&self.content().bytes).ok()?;
-            record["deleted_at_ms"].as_u64().zip(record["keep_seconds"].as_u64())
+            Some(EntryTimes {
+                deleted_at_ms: record["deleted_at_ms"].as_u64()?,
+                keep_seconds: record["keep_seconds"].as_u64()?,
+                is_replaced: record["kind"].get("replaced").is_some(),
+            })
         })
     }
 

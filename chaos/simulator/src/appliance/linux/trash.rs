@@ -11,7 +11,7 @@ use std::sync::Arc;
 use state_machine::{CopySource, REPLACEMENT_VERSION, VolumeId};
 use tonic::{Code, Status};
 
-use super::files::{BLOCK_BYTES, Entry, File, below};
+use super::files::{BLOCK_BYTES, Entry, EntryTimes, File, below};
 use super::{Server, VOLUMES};
 use crate::recorder::situations::Situation;
 use crate::runtime::now_micros;
@@ -29,6 +29,8 @@ const MARGIN_BYTES: u64 = 2 << 30;
 /// How late a refusal can reach its caller, and how late a removal can follow its reason, in microseconds.
 const REFUSAL_DELAY_US: u64 = 120_000_000;
 const REMOVAL_DELAY_US: u64 = 2_000_000;
+/// How late the server notices the end of a hold.
+const HOLD_DELAY_SECONDS: u64 = 3;
 
 /// What the judge remembers of one pool.
 #[derive(Debug, Default)]
@@ -66,23 +68,30 @@ impl Server {
         images.collect()
     }
 
-    fn age_of(&self, image: &str) -> Option<Age> {
+    fn age_of(&self, image: &str, hold_seconds: u64) -> Option<Age> {
         let (id, _) = image.rsplit_once('.')?;
         let file = self.pool.file(&format!("{TRASH}/{id}.json")).ok()?;
-        let (deleted_at_ms, keep_seconds) = file.times_of_entry()?;
+        let EntryTimes { deleted_at_ms, keep_seconds, is_replaced } = file.times_of_entry()?;
         let age_ms = (tasks::since_1970().as_millis() as u64).saturating_sub(deleted_at_ms);
         Some(if age_ms >= 1_000 * keep_seconds {
             Age::Expired
-        } else if age_ms >= 1_000 * u64::from(self.trash_hold_seconds) {
+        } else if age_ms >= 1_000 * hold_seconds && !is_replaced {
             Age::PastHold
         } else {
             Age::Held
         })
     }
 
+    /// Those that the server may hold. It does not trust the time of day after a start, and begins each hold again.
     fn held_images(&self) -> Vec<(&str, &Arc<File>)> {
         let mut images = self.images(TRASH);
-        images.retain(|(name, _)| self.age_of(name).is_none_or(|age| age == Age::Held));
+        let hold_seconds = match u64::from(self.trash_hold_seconds) {
+            0 => 0,
+            seconds => seconds + HOLD_DELAY_SECONDS,
+        };
+        if now_micros() - self.unguarded_at >= 1_000_000 * hold_seconds {
+            images.retain(|(name, _)| self.age_of(name, hold_seconds).is_none_or(|age| age != Age::PastHold));
+        }
         images
     }
 
@@ -156,7 +165,7 @@ impl Server {
         if self.notes.purged.contains(name) || self.notes.used_up.contains(&file.inode) {
             return Ok(None);
         }
-        match self.age_of(name).ok_or("after its record")? {
+        match self.age_of(name, self.trash_hold_seconds.into()).ok_or("after its record")? {
             Age::Expired => Ok(Some(Situation::TrashExpired)),
             Age::PastHold if is_recent(self.notes.crowded_at) => Ok(Some(Situation::TrashMadeRoom)),
             Age::PastHold => Err("before its time, and without need"),
