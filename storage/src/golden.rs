@@ -477,7 +477,13 @@ fn replacements_of_cluster_version_9() {
     commands.push(Command::AdoptSnapshot { id: id.clone(), content, appliance: Default::default() });
     let begin = |source: NewData| {
         let former_ids = vec![VolumeId::parse("pvc-0").unwrap()];
-        let wanted = WantedData { source, is_undo: true, of_any_volume: true, former_ids };
+        let wanted = WantedData {
+            source,
+            is_undo: true,
+            of_any_volume: true,
+            former_ids,
+            doubted: Some(Generation(1)),
+        };
         Command::BeginReplacement { volumes: [(volume(), wanted)].into(), seed: 5 }
     };
     let step = |number, result| Command::ReplacementStepped {
@@ -504,8 +510,8 @@ fn replacements_of_cluster_version_9() {
     ]);
     let state = assert_hashes(
         commands,
-        "78f5d57503a4e14b44d0bf18a9873d03891cbd692651840b5aa92937b7181b53",
-        "46daf8762b29697fa2e1b9a04ee8cf3cf575f6999ef96d23c03c64eddc4c779b",
+        "5b02cf1fd4cce8ad1c2dddb51b3a33e88f6ff56e9536ca80e55ce9786244d03d",
+        "ef1b107e5f52ec27853e5843cae882aaec82360a2f810eae98893fa9789d4f09",
     );
     let replaced = state.volume(&volume()).unwrap();
     assert!(replaced.last_replacement.is_some() && replaced.replacement.as_ref().unwrap().failure.is_some());

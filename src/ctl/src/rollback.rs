@@ -1,6 +1,7 @@
 //! `ctl rollback`: the controllers' part of `kubectl rds rollback`.
 
-use std::time::Duration;
+use std::hash::{BuildHasher, RandomState};
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use commands::Failure;
@@ -14,12 +15,13 @@ use super::select::{self, Selection};
 use super::{Access, OutputFormat, format_as, trash};
 
 const UNDO: &str = "undo";
+const UNDO_WITH_ENTRY: &str = "undo:";
 /// Between two requests while the rollback runs. No request begins with less time than this.
 const PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(super) struct Rollback {
-    /// A volume as its ID or NAMESPACE/CLAIM, and the ID of a snapshot, the ID of an entry of the trash, or `undo`
+    /// A volume as its ID or NAMESPACE/CLAIM, and the ID of a snapshot, the ID of an entry of the trash, `undo`, or `undo:ENTRY`
     #[arg(value_name = "VOLUME=SOURCE", value_parser = target, required_unless_present = "give_up")]
     targets: Vec<(String, String)>,
     /// Only check the request, and show what it would do
@@ -38,7 +40,7 @@ pub(super) struct Rollback {
 
 fn target(text: &str) -> Result<(String, String), &'static str> {
     match text.split_once('=') {
-        Some((volume, source)) if !volume.is_empty() && !source.is_empty() => {
+        Some((volume, source)) if !volume.is_empty() && !["", UNDO_WITH_ENTRY].contains(&source) => {
             Ok((volume.to_owned(), source.to_owned()))
         }
         Some(_) | None => Err("expected VOLUME=SNAPSHOT, VOLUME=ENTRY or VOLUME=undo"),
@@ -59,10 +61,11 @@ impl Rollback {
             target.volume_id = selection.choose_for_change(access, deadline).await?.id;
         }
         let send = async |client: &mut Client| client.rollback(request.clone()).await;
+        let is_repeatable = request.apply && !request.give_up;
         loop {
             match any_replica(access, end.saturating_duration_since(Instant::now()), &send).await {
                 // A replica waits only for a limited time, and a repeated request joins the running one.
-                Err(Failure::Unavailable(_)) if request.apply && Instant::now() + 2 * PAUSE < end => {
+                Err(Failure::Unavailable(_)) if is_repeatable && Instant::now() + 2 * PAUSE < end => {
                     sleep(PAUSE).await
                 }
                 reply => return format_as(output, &reply?, render),
@@ -82,6 +85,10 @@ impl Rollback {
                 RollbackTarget { volume_id: volume.clone(), of_any_volume, ..Default::default() };
             match source.as_str() {
                 UNDO => target.undo = true,
+                named if named.starts_with(UNDO_WITH_ENTRY) => {
+                    target.undo = true;
+                    named[UNDO_WITH_ENTRY.len()..].clone_into(&mut target.entry_id);
+                }
                 entry if entry.starts_with(VolumeId::PREFIX) => entry.clone_into(&mut target.entry_id),
                 snapshot => snapshot.clone_into(&mut target.snapshot_id),
             }
@@ -94,6 +101,7 @@ impl Rollback {
             volumes: self.targets.iter().map(message).chain(given_up).collect(),
             apply: !self.dry_run,
             assume_detached: self.assume_detached,
+            request_id: Some(RandomState::new().hash_one(SystemTime::now())),
         })
     }
 }
@@ -146,6 +154,9 @@ mod tests {
             [("snapshot-1", "", false, true), ("", "pvc-3", false, false), ("", "", true, false)]
         );
         assert!(request.apply && !request.give_up);
+        let named = self::request("pvc-1=undo:pvc-2").unwrap();
+        assert!(named.volumes[0].undo && named.volumes[0].entry_id == "pvc-2");
+        assert_ne!(named.request_id, request.request_id);
     }
 
     #[test]
@@ -156,6 +167,7 @@ mod tests {
             "",
             "pvc-1",
             "pvc-1=",
+            "pvc-1=undo:",
             "pvc-1=undo --assume-detached",
             "pvc-1=undo --of-any-volume pvc-2",
             "pvc-1=undo --give-up pvc-1",

@@ -265,7 +265,7 @@ pub enum Command {
     /// Records the intent to replace the data of all these volumes, or finds that this is running or done.
     BeginReplacement {
         volumes: BTreeMap<VolumeId, WantedData>,
-        /// A random number, so that no other ledger gives an entry of the trash the same ID.
+        /// A random number, so that no other ledger gives an entry of the trash the same ID. It also names the request.
         seed: u64,
     },
     /// The appliance has ended a step of one volume's replacement.

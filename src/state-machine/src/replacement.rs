@@ -49,11 +49,14 @@ pub struct WantedData {
     /// The IDs under which the source was a volume. Their snapshots become this volume's own.
     #[serde(default, skip_serializing_if = "is_default")]
     pub former_ids: Vec<VolumeId>,
+    /// The pool has no trace of the complete replacement with this generation, so the volume may not have its data.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub doubted: Option<Generation>,
 }
 
 impl From<NewData> for WantedData {
     fn from(source: NewData) -> Self {
-        Self { source, is_undo: false, of_any_volume: false, former_ids: Vec::new() }
+        Self { source, is_undo: false, of_any_volume: false, former_ids: Vec::new(), doubted: None }
     }
 }
 
@@ -67,6 +70,8 @@ pub struct Replacement {
     pub kept: VolumeId,
     /// For that entry's label.
     pub mark: RollbackMark,
+    /// The seed of the last request that has begun or joined it.
+    pub request: u64,
     /// Why it is being abandoned.
     #[serde(default, skip_serializing_if = "is_default")]
     pub failure: Option<Problem>,

@@ -187,7 +187,8 @@ impl State {
             self.snapshots().unsettled().filter(|snapshot| snapshot.phase == SnapshotPhase::Creating);
         let members = snapshots.flat_map(Snapshot::members);
         let replacements = self.volumes.unsettled().filter_map(|volume| {
-            let NewData::Snapshot(id) = &volume.replacement.as_ref()?.wanted.source else { return None };
+            let running = volume.replacement.as_ref().filter(|running| running.failure.is_none())?;
+            let NewData::Snapshot(id) = &running.wanted.source else { return None };
             Some((volume.id.as_str(), Source::Snapshot(id.clone())))
         });
         clones

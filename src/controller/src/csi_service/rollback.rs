@@ -61,22 +61,26 @@ impl ControllerService {
         by: &str,
         deadline: Instant,
     ) -> Result<Vec<v1::RolledBack>, Status> {
-        let mut parts = parts_of(asked, ledger)?;
-        let verdict = ledger.clone().apply(Entry { at: ledger.clock(), command: command_of(&parts) });
-        match verdict.into_result() {
-            Err(Refusal::StillAttached { .. }) if asked.assume_detached => {}
-            verdict => verdict.map_err(|refusal| status::of_refusal(&refusal))?,
+        if let Some(rows) = earlier_answer(asked, ledger) {
+            return Ok(rows);
         }
-        let checked = tasks::timeout_at(deadline, self.check_in_pools(ledger, &mut parts, deadline)).await;
-        checked.map_err(|_| Status::unavailable("a server has not answered in time; try again"))??;
-        let entry = Entry { at: ledger.clock(), command: command_of(&parts) };
+        let seed = asked.request_id.unwrap_or_else(tasks::random);
+        let parts = tasks::timeout_at(deadline, self.checked_parts(asked, ledger, deadline)).await;
+        let parts =
+            parts.map_err(|_| Status::unavailable("a server has not answered in time; try again"))??;
+        let entry = Entry { at: ledger.clock(), command: command_of(&parts, seed) };
         if storage::check_entry_size(&entry).is_err() {
             return Err(Status::invalid_argument("volumes: are too many for one rollback; name fewer"));
         }
         if !asked.apply {
             return Ok(parts.iter().map(Part::planned).collect());
         }
-        let Decided { response, index, .. } = accepted(self.propose(entry.command, deadline).await?)?;
+        let Decided { response, index, .. } = self.propose(entry.command, deadline).await?;
+        if let Response::Refused(refusal) = &response {
+            // An earlier attempt may have ended since the ledger was read.
+            let answer = self.read(deadline, |state| earlier_answer(asked, state)).await?;
+            return answer.ok_or_else(|| status::of_refusal(refusal));
+        }
         let mut generation = None;
         if let Response::Pending { generation: running } = response {
             let volumes = Vec::from_iter(
@@ -87,6 +91,24 @@ impl ControllerService {
         }
         let after = self.await_replacement(generation, index, deadline).await?;
         parts.iter().map(|part| part.ended(&after, generation)).collect()
+    }
+
+    async fn checked_parts<'a>(
+        &self,
+        asked: &v1::RollbackRequest,
+        ledger: &'a State,
+        deadline: Instant,
+    ) -> Result<Vec<Part<'a>>, Status> {
+        let mut parts = parts_of(asked, ledger)?;
+        self.confirm_met(ledger, &mut parts).await?;
+        let verdict = ledger.clone().apply(Entry { at: ledger.clock(), command: command_of(&parts, 0) });
+        match verdict.into_result() {
+            Err(Refusal::StillAttached { .. }) if asked.assume_detached => {}
+            verdict => verdict.map_err(|refusal| status::of_refusal(&refusal))?,
+        }
+        self.check_not_half_done(&parts).await?;
+        self.check_in_pools(ledger, &mut parts, deadline).await?;
+        Ok(parts)
     }
 
     async fn give_up(
@@ -109,15 +131,12 @@ impl ControllerService {
         let command = Command::GiveUpReplacement { volume: id.clone(), generation, by: by.to_owned() };
         let Decided { index, .. } = accepted(self.propose(command, deadline).await?)?;
         tracing::warn!(by, volume = %id, generation = generation.0, "giving a rollback up");
-        let after = self.await_replacement(Some(generation), index, deadline).await?;
-        let row = |held: &Volume| {
-            let running = held.replacement.as_deref()?;
-            if after.replacement_status(&held.id, generation) == OperationStatus::Succeeded {
-                return Some(row(held, &running.wanted, "done", Some(&running.kept)));
-            }
-            Some(row(held, &running.wanted, "abandoned", None))
+        // The usual reason to give up is a pool that does not answer, so its volumes must not delay the list.
+        let has_tried_all = |state: &State| {
+            state.replaced_together(generation).all(|held| held.problem.is_some()).then_some(())
         };
-        Ok(ledger.replaced_together(generation).filter_map(row).collect())
+        wait_for(&self.replica, index, deadline - tasks::until(deadline) / 4, has_tried_all).await?;
+        Ok(self.replica.read_local(|after| given_up_rows(ledger, after, generation)))
     }
 
     /// The first state from the log entry `index` on in which the replacement holds no volume.
@@ -143,6 +162,36 @@ impl ControllerService {
             cause.unwrap_or_default()
         )))
     }
+}
+
+fn given_up_rows(before: &State, after: &State, generation: Generation) -> Vec<v1::RolledBack> {
+    let describe = |held: &Volume| {
+        let running = held.replacement.as_deref()?;
+        let (state, kept) = match after.replacement_status(&held.id, generation) {
+            OperationStatus::Succeeded => ("done", Some(&running.kept)),
+            OperationStatus::Running | OperationStatus::Retrying(_) => ("unknown", None),
+            OperationStatus::Abandoned(_) | OperationStatus::Overtaken | OperationStatus::Gone => {
+                ("abandoned", None)
+            }
+        };
+        Some(row(held, &running.wanted, state, kept))
+    };
+    before.replaced_together(generation).filter_map(describe).collect()
+}
+
+/// If an attempt of this very request has succeeded. A waiting pod attaches the volumes at once, and the ledger would take the
+/// retry for a new rollback.
+fn earlier_answer(asked: &v1::RollbackRequest, ledger: &State) -> Option<Vec<v1::RolledBack>> {
+    let request = asked.request_id?;
+    let (mut rows, mut is_done) = (Vec::new(), false);
+    for target in &asked.volumes {
+        let volume = volume_of(target, ledger).ok()?;
+        let last = volume.last_replacement.as_deref()?;
+        is_done |= last.request == request;
+        let state = if last.request == request { "done" } else { "unchanged" };
+        rows.push(row(volume, &last.wanted, state, Some(&last.kept)));
+    }
+    is_done.then_some(rows)
 }
 
 impl Part<'_> {
@@ -210,9 +259,9 @@ fn row(volume: &Volume, wanted: &WantedData, state: &str, kept: Option<&VolumeId
     }
 }
 
-fn command_of(parts: &[Part<'_>]) -> Command {
+fn command_of(parts: &[Part<'_>], seed: u64) -> Command {
     let volumes = BTreeMap::from_iter(parts.iter().map(|part| (part.volume.id.clone(), part.wanted.clone())));
-    Command::BeginReplacement { volumes, seed: tasks::random() }
+    Command::BeginReplacement { volumes, seed }
 }
 
 fn parts_of<'a>(asked: &v1::RollbackRequest, ledger: &'a State) -> Result<Vec<Part<'a>>, Status> {
@@ -249,7 +298,7 @@ fn wanted_by(target: &v1::RollbackTarget, volume: &Volume) -> Result<WantedData,
         (snapshot, "", false) if !snapshot.is_empty() => {
             NewData::Snapshot(field("snapshot_id", SnapshotId::parse(snapshot))?)
         }
-        ("", entry, false) if !entry.is_empty() => NewData::Entry(field("entry_id", VolumeId::parse(entry))?),
+        ("", entry, _) if !entry.is_empty() => NewData::Entry(field("entry_id", VolumeId::parse(entry))?),
         _ => {
             let id = &volume.id;
             return Err(Status::invalid_argument(format!(
@@ -257,7 +306,7 @@ fn wanted_by(target: &v1::RollbackTarget, volume: &Volume) -> Result<WantedData,
             )));
         }
     };
-    Ok(WantedData { of_any_volume: target.of_any_volume, ..source.into() })
+    Ok(WantedData { is_undo: target.undo, of_any_volume: target.of_any_volume, ..source.into() })
 }
 
 /// A repeated undo means the same entry. Otherwise it would undo itself.
@@ -323,7 +372,7 @@ mod tests {
     ) -> Result<v1::RolledBack, Status> {
         let before = ledger.clone();
         let parts = parts_of(&v1::RollbackRequest { volumes: vec![target], ..Default::default() }, &before)?;
-        let Response::Pending { generation } = apply(ledger, command_of(&parts)) else {
+        let Response::Pending { generation } = apply(ledger, command_of(&parts, 7)) else {
             return parts[0].ended(ledger, None);
         };
         for result in results.iter().cloned() {
@@ -348,6 +397,49 @@ mod tests {
     }
 
     #[test]
+    fn an_undo_by_a_named_entry_is_not_undone_by_its_repetition() {
+        let (mut ledger, success) = (ledger(), [ReplacementResult::Prepared, ReplacementResult::Finished]);
+        run(&mut ledger, target("pvc-2", true), &success).unwrap();
+        assert_eq!(run(&mut ledger, target("", true), &success).unwrap().state, "unchanged");
+    }
+
+    #[test]
+    fn only_a_retry_of_the_same_request_gets_its_earlier_answer() {
+        let mut ledger = ledger();
+        run(&mut ledger, target("pvc-2", false), &[ReplacementResult::Prepared, ReplacementResult::Finished])
+            .unwrap();
+        for (request_id, expected) in [(Some(7), Some("done")), (Some(8), None), (None, None)] {
+            let asked = v1::RollbackRequest {
+                volumes: vec![target("pvc-2", false)],
+                request_id,
+                ..Default::default()
+            };
+            assert_eq!(
+                earlier_answer(&asked, &ledger).map(|mut rows| rows.remove(0).state).as_deref(),
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn giving_up_claims_nothing_about_a_volume_whose_pool_has_not_answered() {
+        let mut ledger = ledger();
+        assert!(run(&mut ledger, target("pvc-2", false), &[ReplacementResult::Prepared]).is_err());
+        let (before, volume) = (ledger.clone(), id("pvc-1"));
+        let generation = before.volumes()[&volume].generation;
+        apply(
+            &mut ledger,
+            Command::GiveUpReplacement { volume: volume.clone(), generation, by: "ann".to_owned() },
+        );
+        assert_eq!(given_up_rows(&before, &ledger, generation)[0].state, "unknown");
+        apply(
+            &mut ledger,
+            Command::ReplacementStepped { volume, generation, result: ReplacementResult::Abandoned },
+        );
+        assert_eq!(given_up_rows(&before, &ledger, generation)[0].state, "abandoned");
+    }
+
+    #[test]
     fn an_abandoned_rollback_fails_with_the_reason_of_the_server() {
         let full = Problem { kind: ProblemKind::Full, message: "1 GiB is left".to_owned() };
         let results = [ReplacementResult::Refused(full), ReplacementResult::Abandoned];
@@ -362,7 +454,7 @@ mod tests {
             (vec![], "volumes"),
             (vec![target("pvc-2", false), target("pvc-3", false)], "twice"),
             (vec![target("", false)], "give one of"),
-            (vec![target("pvc-2", true)], "give one of"),
+            (vec![v1::RollbackTarget { snapshot_id: "s".to_owned(), ..target("", true) }], "give one of"),
             (vec![target("../x", false)], "entry_id"),
         ] {
             let refusal =

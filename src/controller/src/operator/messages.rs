@@ -34,6 +34,7 @@ pub(crate) fn volume_message(state: &State, volume: &Volume) -> v1::Volume {
         read_only_restore: volume.parameters.is_read_only,
         former_ids: volume.former_ids.iter().map(ToString::to_string).collect(),
         rolling_back_to: volume.replacement.as_ref().map(|running| running.wanted.source.to_string()),
+        is_undoing: volume.replacement.as_ref().is_some_and(|running| running.wanted.is_undo),
         ..v1::Volume::default()
     };
     if let Some(problem) = &volume.problem {

@@ -35,7 +35,7 @@ impl State {
         if volume.phase != VolumePhase::Ready {
             return Err(volume.busy());
         }
-        let last = volume.last_replacement.as_deref();
+        let last = volume.last_replacement.as_deref().filter(|last| wanted.doubted != Some(last.generation));
         if last.is_some_and(|last| last.wanted.source == wanted.source && !last.was_attached) {
             return Ok(ReplacementNeed::Met);
         }
@@ -102,8 +102,11 @@ impl State {
         if !new.is_empty() || !running.is_empty() {
             return Err(cannot(&held, "its running rollback has other volumes; complete that first"));
         }
-        // The executor retries a step without a problem at once.
-        self.update_together(generation, |volume| volume.problem = None);
+        self.update_together(generation, |volume| {
+            // The executor retries a step without a problem at once.
+            volume.problem = None;
+            volume.replacement.iter_mut().for_each(|running| running.request = seed);
+        });
         Ok(Response::Pending { generation })
     }
 
@@ -125,7 +128,15 @@ impl State {
             let mark = mark.clone();
             replacements.push((
                 id,
-                Replacement { wanted, generation, kept, mark, failure: None, was_attached: false },
+                Replacement {
+                    wanted,
+                    generation,
+                    kept,
+                    mark,
+                    request: seed,
+                    failure: None,
+                    was_attached: false,
+                },
             ));
         }
         self.last_generation = generation;

@@ -1,6 +1,6 @@
 //! What only the pools know about a rollback: whether each source is intact and fits, and whether there is room.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use backend::{BackendError, DiskSpec, EntryKind, ImageSource, TrashEntry};
 use state_machine::{
@@ -11,12 +11,55 @@ use tonic::Status;
 
 use super::Part;
 use crate::csi_service::snapshots::not_found;
-use crate::csi_service::trash::{former_ids_of, label_of, not_in_trash, usable_entry};
+use crate::csi_service::trash::{entries_of, former_ids_of, label_of, not_in_trash, usable_entry};
 use crate::csi_service::{ControllerService, status};
 use crate::pools::Appliance;
 use crate::pools::executor::{image_source, requester_of};
 
 impl ControllerService {
+    /// The ledger's word that a volume has its data counts only with the entry: the pool may be an older copy.
+    pub(super) async fn confirm_met(&self, ledger: &State, parts: &mut [Part<'_>]) -> Result<(), Status> {
+        for part in parts.iter_mut().filter(|part| part.need == ReplacementNeed::Met) {
+            let volume = part.volume;
+            let Some(last) = &volume.last_replacement else { continue };
+            let appliance = self.appliances.require(&volume.appliance)?;
+            let found =
+                entries_of(appliance, Some(&last.kept)).await.map_err(|error| refusal(appliance, error))?;
+            if !found.iter().any(|entry| entry.id == last.kept && entry.kind == EntryKind::Replaced) {
+                part.wanted.doubted = Some(last.generation);
+                let need = ledger.replacement_need(&volume.id, &part.wanted);
+                part.need = need.map_err(|refusal| status::of_refusal(&refusal))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A lost ledger may have swapped only some disks. Replacing those again would put the wrong data into the next undo.
+    pub(super) async fn check_not_half_done(&self, parts: &[Part<'_>]) -> Result<(), Status> {
+        let new = Vec::from_iter(parts.iter().filter(|part| part.need == ReplacementNeed::New));
+        if new.len() < 2 {
+            return Ok(());
+        }
+        let mut entries = Vec::new();
+        for name in BTreeSet::from_iter(new.iter().map(|part| &part.volume.appliance)) {
+            let appliance = self.appliances.require(name)?;
+            entries.extend(entries_of(appliance, None).await.map_err(|error| refusal(appliance, error))?);
+        }
+        for part in new {
+            let kept = swapped_alone(&entries, &part.volume.id);
+            if let Some(kept) = kept.filter(|kept| part.wanted.source != NewData::Entry((*kept).clone())) {
+                return Err(cannot(
+                    part.volume,
+                    format!(
+                        "an interrupted rollback of a lost ledger has replaced its data, but not that of all its other disks. \
+                         Put its previous data back with `kubectl rds undelete {kept} --replace`, and then repeat this command"
+                    ),
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Completes the parts that would begin.
     pub(super) async fn check_in_pools(
         &self,
@@ -117,6 +160,21 @@ impl ControllerService {
     }
 }
 
+/// The entry with the volume's previous data, if another volume of that rollback is still only prepared.
+fn swapped_alone<'a>(entries: &'a [TrashEntry], volume: &VolumeId) -> Option<&'a VolumeId> {
+    let mark = |entry: &TrashEntry| label_of(entry)?.rollback;
+    let prepared =
+        Vec::from_iter(entries.iter().filter(|entry| entry.kind == EntryKind::Replacing).filter_map(mark));
+    let is_swapped = |entry: &&TrashEntry| {
+        entry.kind == EntryKind::Replaced
+            && entry.left.is_some()
+            && entry.early_removal.is_none()
+            && entry.former.as_ref().is_some_and(|(former, _)| former == volume)
+            && mark(entry).is_some_and(|mark| prepared.contains(&mark))
+    };
+    entries.iter().find(is_swapped).map(|entry| &entry.id)
+}
+
 fn check_entry(entry: &TrashEntry, volume: &Volume, is_block: Option<bool>) -> Result<(), String> {
     let (id, bytes) = (&entry.id, entry.size_bytes);
     if entry.left.is_none() {
@@ -173,17 +231,41 @@ fn refusal(appliance: &Appliance, error: BackendError) -> Status {
 mod tests {
     use std::time::Duration;
 
+    use serde_json::json;
     use state_machine::{AppliancePath, ByteSize, FormerClaim, HostAddress, VolumeParameters};
 
     use super::*;
 
+    fn id(text: &str) -> VolumeId {
+        VolumeId::parse(text).unwrap()
+    }
+
+    fn parameters(fs_type: FsType) -> VolumeParameters {
+        let (path, address) = (AppliancePath::parse("/pool").unwrap(), HostAddress::parse("rds").unwrap());
+        VolumeParameters { fs_type, ..VolumeParameters::with_defaults(path, address, 4420) }
+    }
+
+    fn entry(kind: EntryKind, of: &str, label: &serde_json::Value) -> TrashEntry {
+        TrashEntry {
+            id: id(&format!("{of}-kept")),
+            kind,
+            former: Some((id(of), AppliancePath::parse("/pool").unwrap())),
+            size_bytes: 4096,
+            data_bytes: 0,
+            frees_bytes: None,
+            deleted_at_ms: 0,
+            left: Some(Duration::from_secs(1)),
+            held_for: Duration::ZERO,
+            early_removal: None,
+            label: label.to_string(),
+            details: String::new(),
+        }
+    }
+
     #[test]
     fn an_entry_has_to_fit_the_size_the_mode_and_the_file_system_of_the_claim() {
-        let id = |text| VolumeId::parse(text).unwrap();
-        let (path, address) = (AppliancePath::parse("/pool").unwrap(), HostAddress::parse("rds").unwrap());
-        let ext4 = VolumeParameters::with_defaults(path.clone(), address, 4420);
-        let volume =
-            Volume::new(id("pvc-1"), id("pvc-1").to_name(), ByteSize::at_least(8192).unwrap(), ext4.clone());
+        let size = ByteSize::at_least(8192).unwrap();
+        let volume = Volume::new(id("pvc-1"), id("pvc-1").to_name(), size, parameters(FsType::Ext4));
         for (size_bytes, fs_type, was_block, is_block, expected) in [
             (4096, FsType::Ext4, false, Some(false), None),
             (8192, FsType::Xfs, true, None, None),
@@ -191,27 +273,28 @@ mod tests {
             (8192, FsType::Xfs, false, None, Some("file system xfs")),
             (8192, FsType::Ext4, true, Some(false), Some("volumeMode")),
         ] {
-            let parameters = VolumeParameters { fs_type, ..ext4.clone() };
             let claim = FormerClaim { is_block: was_block, ..FormerClaim::default() };
-            let entry = TrashEntry {
-                id: id("pvc-3"),
-                kind: EntryKind::Volume,
-                former: Some((id("pvc-2"), path.clone())),
-                size_bytes,
-                data_bytes: 0,
-                frees_bytes: None,
-                deleted_at_ms: 0,
-                left: Some(Duration::from_secs(1)),
-                held_for: Duration::ZERO,
-                early_removal: None,
-                label: serde_json::json!({ "parameters": parameters, "claim": claim }).to_string(),
-                details: String::new(),
-            };
+            let label = json!({ "parameters": parameters(fs_type), "claim": claim });
+            let entry = TrashEntry { size_bytes, ..entry(EntryKind::Volume, "pvc-2", &label) };
             match (check_entry(&entry, &volume, is_block), expected) {
                 (Ok(()), None) => assert_eq!(former_ids_of(&entry), [id("pvc-2")]),
                 (Err(why), Some(part)) if why.contains(part) => {}
                 other => panic!("{other:?}"),
             }
+        }
+    }
+
+    #[test]
+    fn a_disk_is_swapped_alone_only_while_another_of_the_same_rollback_is_prepared() {
+        let label = |mark: &str| json!({ "parameters": parameters(FsType::Ext4), "rollback": { "id": mark, "volumes": 2 } });
+        for (kind, mark, expected) in [
+            (EntryKind::Replacing, "one", true),
+            (EntryKind::Replacing, "other", false),
+            (EntryKind::Replaced, "one", false),
+        ] {
+            let entries = [entry(EntryKind::Replaced, "a", &label("one")), entry(kind, "b", &label(mark))];
+            assert_eq!(swapped_alone(&entries, &id("a")), expected.then_some(&entries[0].id));
+            assert_eq!(swapped_alone(&entries, &id("b")), None);
         }
     }
 }

@@ -161,6 +161,14 @@ fn a_repetition_changes_nothing_until_the_volume_was_attached() {
 }
 
 #[test]
+fn a_replacement_that_the_pool_does_not_show_is_repeated_once() {
+    let mut ledger = two_disks();
+    let doubted = WantedData { doubted: Some(ledger.replace(own(V))), ..own(V).1 };
+    ledger.replace((volume(V), doubted.clone()));
+    assert_eq!(ledger.apply(begin([(volume(V), doubted)])), Response::Done);
+}
+
+#[test]
 fn bad_requests_are_refused_with_their_reason() {
     let mut ledger = two_disks();
     let to = |id: SnapshotId| begin([(volume(V), NewData::Snapshot(id).into())]);
@@ -223,6 +231,8 @@ fn giving_up_frees_each_disk_with_the_data_that_it_has() {
         assert!(matches!(refused, Refusal::StaleOperation { .. }), "only an operator ends it now");
         ledger.apply(Command::GiveUpReplacement { volume: volume(V), generation, by: "ann".to_owned() });
         assert_eq!(ledger.actions(), [ReplacementAction::Abandon]);
+        let deletion = ledger.apply(Command::DeleteSnapshot { id: snapshot(V) });
+        assert!(matches!(deletion, Response::Pending { .. }), "a lost pool must not hold the source");
         ledger.report(V, generation, last.clone());
         let has_new_data =
             |id| ledger.state.replacement_status(&volume(id), generation) == OperationStatus::Succeeded;
