@@ -66,7 +66,12 @@ impl Index {
         self.claims.has_started()?;
         let users = self.vms_by_claim(Some(&claim.namespace), Some(&claim.name));
         let note = self.volumes.last_in(Some(volume.as_str())).find_map(|fact| self.note_for(fact, &users));
-        let Some(Note { used: ClaimUse { vm, is_superseded, .. }, details }) = note else { return Ok(None) };
+        let Some(Note { used: ClaimUse { uid, vm, is_superseded }, details }) = note else { return Ok(None) };
+        // The watch may not show the claim's deletion yet.
+        let present =
+            self.claims.last_of(&claim.namespace, &claim.name).filter(|it| it.uid == uid && !it.terminating);
+        let is_superseded =
+            is_superseded || present.zip(vm.as_ref()).is_some_and(|(it, vm)| self.has_newer_state(it, vm));
         let of_claim = details.and_then(|details| details.parse());
         let of_claim = of_claim.unwrap_or(TrashDetails { is_partial: true, ..TrashDetails::default() });
         let name = vm.as_ref().map(|vm| format!("{}/{}", claim.namespace, vm.name));

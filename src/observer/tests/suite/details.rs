@@ -156,6 +156,10 @@ async fn a_migration_supersedes_the_state_that_the_vm_has_left() {
     new[1]["metadata"]["creationTimestamp"] = json!("2027-01-01T00:00:00Z");
     fixture.create(Kind::PersistentVolume, &new[0]).await;
     fixture.create(Kind::Claim, &new[1]).await;
+    assert!(
+        fixture.details("persistent-state-for-web-old").is_superseded,
+        "also before its deletion is seen"
+    );
     fixture.delete(Kind::Vmi, &running).await;
     // In either order, the newer one is the VM's last state.
     let other = fixture.restarted().await;
