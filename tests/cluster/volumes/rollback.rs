@@ -6,10 +6,10 @@ use std::os::unix::fs::FileExt;
 use anyhow::{Context, Result, ensure};
 use csi_client::{Csi, create};
 use proto::operator::v1::{RollbackReply, RolledBack};
-use rustix::mount::{MountFlags, UnmountFlags, mount_bind, mount_remount, unmount};
+
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
 use tests::requests::{MIB, eventually, retry};
-use tests::{Lab, lose_everything};
+use tests::{Lab, lose_everything, server};
 
 use super::snapshots::file;
 use super::trash::{entries, expect_refusal, run_with_room};
@@ -120,11 +120,12 @@ async fn no_disk_is_attached_until_the_next_leader_has_completed_the_rollback() 
         let (leader, csi) = (lab.leader_name().await?, lab.csi(&lab.follower_name().await?)?);
         let ((a, of_a), (b, of_b)) = (damaged(lab, &csi, "a").await?, damaged(lab, &csi, "b").await?);
         let (first, second) = (format!("{a}={of_a}"), format!("{b}={of_b}"));
-        // The pool passes the checks, and then fails each attempt to prepare.
-        let trash = lab.server_config().directory.join(".rds-csi/trash");
-        fs::create_dir_all(&trash)?;
-        mount_bind(&trash, &trash)?;
-        mount_remount(&trash, MountFlags::BIND | MountFlags::RDONLY, "")?;
+        // The pool passes the checks, but makes no change while it cannot read its fence.
+        let fence = lab.server_config().directory.join(".rds-csi/fence");
+        let lock = server::lock(&lab.server_config().directory)?;
+        let number = fs::read(&fence)?;
+        fs::write(&fence, "unreadable")?;
+        drop(lock);
         eventually("the ledger has the rollback", async || {
             let output = ctl(lab, &["rollback", &first, &second, "--deadline=2"]).await?;
             let volumes = lab.ledger().await?;
@@ -144,7 +145,7 @@ async fn no_disk_is_attached_until_the_next_leader_has_completed_the_rollback() 
         .await?;
         ensure!(lab.ledger().await?.iter().all(|volume| volume.attachments.is_empty()));
 
-        unmount(&trash, UnmountFlags::DETACH)?;
+        fs::write(&fence, number)?;
         lab.start_again(&leader).await?;
         roll_back(lab, &[&first, &second]).await?;
         expect_text(lab, &a, "a monday")?;

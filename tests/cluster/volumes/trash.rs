@@ -143,16 +143,18 @@ async fn an_entry_expires_or_is_purged_by_its_whole_id() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_young_entry_gives_way_only_to_a_vms_state_and_then_stays_listed() -> Result<()> {
-    run_with_room(cluster().pool_bytes(16 * MIB as u64), async |lab| {
+    // Too large for the pool's reserve, from which a usual state gets its room.
+    const SIZE: i64 = 96 * MIB;
+    run_with_room(cluster().pool_bytes(SIZE as u64), async |lab| {
         let csi = lab.csi(&lab.follower_name().await?)?;
         let claim = |name: &str| {
-            let mut request = create(name, 10 * MIB);
+            let mut request = create(name, SIZE);
             request.parameters.insert("csi.storage.k8s.io/pvc/name".into(), name.into());
             request.parameters.insert("csi.storage.k8s.io/pvc/namespace".into(), "shop".into());
             request
         };
         let volume = retry("create", || csi.create(claim("database"))).await?.volume_id;
-        write(lab, &csi, &volume, &vec![1; 10 * MIB as usize]).await?;
+        write(lab, &csi, &volume, &vec![1; SIZE as usize]).await?;
         retry("delete", || csi.delete(&volume)).await?;
         let entry = entries(lab).await?.pop().context("the trash is empty")?;
         let id = entry["id"].as_str().context("no ID")?;
