@@ -113,7 +113,7 @@ fn space(pool: &Pool, has_own_disk: bool) -> Outcome {
     let [total, writable, free] =
         [capacity.total_bytes, capacity.writable_bytes, capacity.free_bytes].map(size);
     let detail = format!(
-        "new volumes can get {free} in this pool of {total}, and the file system has {writable} unwritten"
+        "new volumes can get {free} in this pool of {total}, and {writable} of the file system are unwritten"
     );
     if let Some(doubt) = doubt_about_capacity(&pool.config)? {
         Ok(doubt)
