@@ -48,7 +48,11 @@ fn after_any_changes_the_index_is_what_a_new_process_reads() {
             _ => restore(&pool, &snapshot, &volume, spec(&other, 2 * MIB)),
         };
         made[kind] += usize::from(result.is_ok());
-        let (known, read) = (summary(&pool), summary(&machine.open()));
+        let (known, mut read) = (summary(&pool), summary(&machine.open()));
+        // What a snapshot frees is left out until the patrol has read all images.
+        for (known, read) in known.3.iter().zip(&mut read.3) {
+            read.frees_bytes.retain(|volume, _| known.frees_bytes.contains_key(volume));
+        }
         // A file's extent map takes blocks when it is written, which only the patrol sees.
         assert!(known.0.abs_diff(read.0) < MIB / 8, "step {generation}: {known:?}, {read:?}");
         assert_eq!((known.1, known.2, known.3), (read.1, read.2, read.3), "step {generation}");
