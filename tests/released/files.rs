@@ -91,6 +91,14 @@ pub(crate) async fn expect_output(lab: &Lab, recorded: &str, command: &str) -> R
         let assigned = &mut recorded["appliances"][0]["space"]["volume_bytes"];
         *assigned = (assigned.as_u64().unwrap_or(0).saturating_sub(READ_ONLY_BYTES)).into();
     }
+    // Release 0.4.0 counted its trash as free, and young entries now hold their room.
+    for appliance in recorded.get_mut("appliances").and_then(Value::as_array_mut).into_iter().flatten() {
+        let Some(held_bytes) = appliance["space"]["trash_bytes"].as_u64() else { continue };
+        for name in ["free_bytes", "available_bytes"] {
+            let bytes = &mut appliance["space"][name];
+            *bytes = bytes.as_u64().map(|bytes| bytes.saturating_sub(held_bytes)).into();
+        }
+    }
     let shown = ctl_ok(lab, &[command, "-o", "json"]).await?;
     let mut differences = Vec::new();
     compare(command, &recorded, &serde_json::from_str(&shown)?, &mut differences);
