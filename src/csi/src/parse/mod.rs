@@ -38,7 +38,7 @@ pub use parameters::{ClassDefaults, ClassParameters};
 pub use pools::{Pools, is_label_text};
 pub use snapshots::{CreateSnapshot, GroupReference, ListSnapshots, snapshot_id};
 
-/// Why a request is refused. [`crate::status`] has the gRPC codes.
+/// Why a request is refused. `crate::status` has the gRPC codes.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum RequestError {
     /// A field is missing, malformed, or requests something that the driver does not support.
