@@ -42,6 +42,7 @@ codes! {
     NodeSilent "node_silent" ERROR,
     NodeDuplicate "node_duplicate" ERROR,
     NodeRecovery "node_recovery" WARNING,
+    NodeUnfit "node_unfit" WARNING,
     StoragePortOpen "storage_port_open" WARNING,
     IoStalled "io_stalled" ERROR,
     VolumeWaits "volume_waits" WARNING,

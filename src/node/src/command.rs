@@ -8,7 +8,7 @@ use clap::builder::NonEmptyStringValueParser;
 use commands::termination::stop_token;
 use commands::{Failure, settings};
 
-use crate::{Network, NodeConfig, StoragePort, StoragePorts};
+use crate::{HostSettings, Network, NodeConfig, StoragePort, StoragePorts};
 
 /// Valid settings with every table and every required setting, as [`settings::read`] needs them.
 const NODE_SAMPLE: &str = r#"
@@ -39,6 +39,18 @@ pub struct NodeArguments {
     /// With --block-pods: the addresses or networks of nodes that reach a pool through this node
     #[arg(long, value_name = "NETWORK", env = "RDS_CSI_ROUTED_NODES", value_delimiter = ',')]
     pub routed_nodes: Vec<Network>,
+    /// The kernel modules to load if they are missing, separated by commas
+    #[arg(long, value_name = "NAME", env = "RDS_CSI_MODULES", value_delimiter = ',')]
+    pub modules: Vec<String>,
+    /// Release volumes although the processes outside kubelet's PID namespace cannot be seen
+    #[arg(long, env = "RDS_CSI_NESTED_PID_NAMESPACE")]
+    pub nested_pid_namespace: bool,
+    /// When systemd shuts the host down: give the pods with volumes this long to end, and release the volumes. 0 turns that off
+    #[arg(long, value_name = "SECONDS", env = "RDS_CSI_SHUTDOWN_SECONDS", default_value_t = 0)]
+    pub shutdown_seconds: u32,
+    /// Be the process that waits for the shutdown, in place of the plugin
+    #[arg(long, hide = true)]
+    pub guard_shutdown: bool,
 }
 
 /// Runs the node plugin until a signal stops it.
@@ -49,6 +61,14 @@ pub async fn run(arguments: &NodeArguments) -> Result<(), Failure> {
         block_pods: arguments.block_pods,
         routed_nodes: arguments.routed_nodes.clone(),
     };
+    config.host = HostSettings {
+        modules: arguments.modules.clone(),
+        nested_pid_namespace: arguments.nested_pid_namespace,
+        shutdown_seconds: arguments.shutdown_seconds,
+    };
+    if arguments.guard_shutdown {
+        return Ok(crate::run::guard(config).await.context("the guard of the shutdown failed")?);
+    }
     let stop = stop_token(arguments.exit_with_parent)?;
     crate::run(config, stop).await.context("the node plugin failed")?;
     Ok(())

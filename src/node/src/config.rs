@@ -15,7 +15,8 @@ use uuid::Uuid;
 use crate::fabric::NvmeSettings;
 use crate::fabric::storage_ports::StoragePorts;
 use crate::gateway::identity::{NodeIdentity, count_processors, host_id, host_nqn};
-use crate::in_use::Roots;
+use crate::host::HostSettings;
+use crate::in_use::{Coverage, Roots};
 use crate::limits::volume_limit::{memory_bytes, volume_limit};
 use crate::service::steps::Step;
 
@@ -92,6 +93,9 @@ pub struct NodeConfig {
     /// From the command line: an older plugin that restarts during an upgrade would refuse a new setting in the file.
     #[serde(skip)]
     pub storage_ports: StoragePorts,
+    /// From the command line too.
+    #[serde(skip)]
+    pub host: HostSettings,
 }
 
 /// Certificates and token for the connections to the controllers.
@@ -243,7 +247,7 @@ impl NodeConfig {
             mistakes.take("controllers", host_and_port(controller));
         }
         self.tls.check(&mut mistakes);
-        let fabric = self.fabric.check(host_nqn.as_ref(), &mut mistakes);
+        let fabric = self.fabric.check(host_nqn.as_ref(), &self.host, &mut mistakes);
         for (field, value) in [
             ("deadlines.controllers_ms", self.deadlines.controllers_ms),
             ("deadlines.drain_ms", self.deadlines.drain_ms),
@@ -354,6 +358,13 @@ pub(crate) struct Settings {
     pub(crate) die_after_step: Option<Step>,
 }
 
+impl Settings {
+    /// It names the newest guard of the shutdown.
+    pub(crate) fn guard_file(&self) -> PathBuf {
+        self.socket.as_path().with_extension("guard")
+    }
+}
+
 #[derive(Debug)]
 pub(crate) enum FabricSettings {
     /// The simulated machine's directory.
@@ -368,7 +379,12 @@ pub(crate) enum FabricSettings {
 }
 
 impl FabricConfig {
-    fn check(&self, host_nqn: Option<&Nqn>, mistakes: &mut Mistakes) -> Option<FabricSettings> {
+    fn check(
+        &self,
+        host_nqn: Option<&Nqn>,
+        host: &HostSettings,
+        mistakes: &mut Mistakes,
+    ) -> Option<FabricSettings> {
         match self {
             #[cfg(feature = "fake")]
             Self::Fake { directory } => Some(FabricSettings::Fake(directory.clone())),
@@ -394,7 +410,8 @@ impl FabricConfig {
                 let (prefix, id, host_nqn) = (prefix?, id?, host_nqn?.clone());
                 let host_id = id.unwrap_or_else(|| host_id(&host_nqn));
                 let roots = Roots { sysfs: sysfs.clone(), proc: proc.clone(), dev: dev.clone() };
-                Some(FabricSettings::Nvme(NvmeSettings { prefix, host_nqn, host_id, roots }))
+                let coverage = if host.nested_pid_namespace { Coverage::Nested } else { Coverage::Complete };
+                Some(FabricSettings::Nvme(NvmeSettings { prefix, host_nqn, host_id, roots, coverage }))
             }
         }
     }

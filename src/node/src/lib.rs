@@ -11,6 +11,7 @@ mod fabric;
 #[cfg(feature = "fake")]
 mod fake_machine;
 mod gateway;
+mod host;
 mod in_use;
 mod kubelet;
 mod limits;
@@ -25,6 +26,7 @@ mod session;
 pub use config::{Deadlines, FabricConfig, NodeConfig, TlsFiles};
 pub use fabric::storage_ports::{Network, StoragePort, StoragePorts};
 pub use gateway::channel::{ChannelError, connect_lazily};
+pub use host::HostSettings;
 #[doc(hidden)]
 pub use mounts::count_mounts;
 pub use run::{RunError, run};

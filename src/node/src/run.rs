@@ -19,6 +19,8 @@ use crate::config::{FabricSettings, NodeConfig, Settings};
 use crate::fabric::{Fabric, LoopFabric, NvmeFabric};
 use crate::gateway::channel::{ChannelError, to_controllers};
 use crate::gateway::labels::NodeLabels;
+use crate::host::{Host, shutdown};
+use crate::in_use::Roots;
 use crate::kubelet::files::LocalKubelet;
 use crate::monitoring::http::{Observable, routes};
 use crate::mounts::required_tools::missing_tools;
@@ -46,6 +48,8 @@ pub enum RunError {
     #[error("cannot use the fabric's directory: {0}")]
     Fabric(io::Error),
     #[error(transparent)]
+    Guard(io::Error),
+    #[error(transparent)]
     Channel(#[from] ChannelError),
     #[error("cannot register metrics: {0}")]
     Metrics(#[from] prometheus::Error),
@@ -66,6 +70,15 @@ pub fn run(config: NodeConfig, stop: CancellationToken) -> BoxFuture<(), RunErro
     Box::pin(run_plugin(config, stop))
 }
 
+/// Runs the process that releases the volumes at the host's shutdown.
+pub(crate) fn guard(config: NodeConfig) -> BoxFuture<(), RunError> {
+    Box::pin(async move {
+        let settings = config.check().map_err(RunError::Config)?;
+        let (fabric, mounts) = fabric_and_mounts(&settings).await?;
+        shutdown::guard(&config, &settings, &*fabric, &*mounts).await.map_err(RunError::Guard)
+    })
+}
+
 async fn run_plugin(config: NodeConfig, stop: CancellationToken) -> Result<(), RunError> {
     let settings = config.check().map_err(RunError::Config)?;
     let is_nvme = matches!(settings.fabric, FabricSettings::Nvme(_));
@@ -76,6 +89,11 @@ async fn run_plugin(config: NodeConfig, stop: CancellationToken) -> Result<(), R
         }
     }
     let Some(_lock) = lock(&settings, &stop).await? else { return Ok(()) };
+    let (guard_file, roots) = (settings.guard_file(), nvme_roots(&settings.fabric));
+    let host = match &roots {
+        Some(roots) => Some(Host::prepare(&config.host, roots, &guard_file).await),
+        None => None,
+    };
     let (fabric, mounts) = fabric_and_mounts(&settings).await?;
     let (has_own_connections, kubelet) = (has_own_connections(&settings.fabric), Arc::new(LocalKubelet));
     let machine = Machine { fabric, mounts, kubelet, has_own_connections };
@@ -111,19 +129,24 @@ async fn run_plugin(config: NodeConfig, stop: CancellationToken) -> Result<(), R
             ending.run_until_cancelled(config.storage_ports.maintain(&file, report)).await;
         }
     };
+    let hosted = async {
+        if let Some(host) = host {
+            ending.run_until_cancelled(host.maintain(|lacks| *gateway.lacks.lock() = lacks)).await;
+        }
+    };
     let served = async {
         let _stop_the_others = ending.clone().drop_guard();
         server.node(service).serve(socket, ending.clone()).await
     };
     let observed = bounded_http::serve(http, routes(observable), HTTP_CONNECTIONS, ending.clone());
-    let (served, ..) = tokio::join!(served, observed, guarded, watched, tasks);
+    let (served, ..) = tokio::join!(served, observed, guarded, hosted, watched, tasks);
     operations.drain(settings.drain_limit).await;
     Ok(served?)
 }
 
 /// Locks out a new plugin process until this one has ended. While its operations run, no other process may
 /// report that a volume is not being connected. `None` if `stop` is cancelled first.
-async fn lock(settings: &Settings, stop: &CancellationToken) -> Result<Option<File>, RunError> {
+pub(crate) async fn lock(settings: &Settings, stop: &CancellationToken) -> Result<Option<File>, RunError> {
     let mut path = settings.socket.as_path().as_os_str().to_owned();
     path.push(".lock");
     let path = PathBuf::from(path);
@@ -148,6 +171,10 @@ async fn lock(settings: &Settings, stop: &CancellationToken) -> Result<Option<Fi
             () = sleep(Duration::from_millis(PREDECESSOR_POLL_MS)) => {}
         }
     }
+}
+
+fn nvme_roots(fabric: &FabricSettings) -> Option<Roots> {
+    if let FabricSettings::Nvme(nvme) = fabric { Some(nvme.roots.clone()) } else { None }
 }
 
 /// Whether the node sees only its own connections. Several nodes on one machine share its loop devices, and

@@ -49,6 +49,7 @@ pub(crate) fn problems(view: &View, measured: &[v1::Appliance]) -> Vec<v1::Probl
     for node in ledger.nodes().keys() {
         let paths = view.sessions.paths_of(node);
         problems.add_open_port(node, &paths.open_port);
+        problems.add_lacks(node, &paths.lacks);
         for volume in &paths.stalled {
             // A node that was cut off may still try to connect.
             if ledger.volume(volume).is_some_and(|volume| volume.attachments.contains_key(node)) {

@@ -102,6 +102,12 @@ impl Problems {
         }
     }
 
+    pub(super) fn add_lacks(&mut self, node: &NodeId, lacks: &str) {
+        if !lacks.is_empty() {
+            self.add(Code::NodeUnfit, node.as_str(), &format!("on node {node}, {lacks}"));
+        }
+    }
+
     pub(super) fn add_stall(&mut self, node: &NodeId, volume: &VolumeId, name: String) {
         let cause =
             format!("I/O on node {node} has made no progress for a minute; check the server and the network");

@@ -104,6 +104,8 @@ pub(crate) struct Gateway {
     preferred: AtomicUsize,
     /// For the session's reports: the addresses from which this node reaches the pools.
     pub(crate) storage_ports: parking_lot::Mutex<crate::fabric::storage_ports::PortsReport>,
+    /// What the host lacks, for the next report.
+    pub(crate) lacks: parking_lot::Mutex<String>,
     registered: watch::Sender<bool>,
 }
 
@@ -125,6 +127,7 @@ impl Gateway {
             replicas,
             preferred: AtomicUsize::new(0),
             storage_ports: Default::default(),
+            lacks: Default::default(),
             registered,
         }
     }

@@ -16,7 +16,8 @@
 //! device is disconnected, so nothing can mount it in between. Short-lived holders (udev, blkid) are waited
 //! for. A device whose path is dead cannot be claimed; the other checks then decide.
 //!
-//! Seeing all processes requires the machine's own `/proc`: `hostPID: true` in the pod, and CAP_SYS_PTRACE.
+//! Seeing all processes requires the machine's own `/proc`: `hostPID: true` in the pod, and CAP_SYS_PTRACE. Where kubelet
+//! itself runs in a nested PID namespace, the check misses the open descriptors of the processes outside it, and nothing else.
 
 mod block;
 mod holders;
@@ -73,6 +74,8 @@ impl Default for Roots {
 pub(crate) enum Coverage {
     /// Everything must be readable, else the check fails.
     Complete,
+    /// The same, but only the processes of kubelet's PID namespace have to be visible.
+    Nested,
     /// Unreadable processes are ignored. For devices that the kernel keeps while they are open. Loop devices
     /// are not opened, because that would disturb their users.
     BestEffort,
@@ -147,7 +150,7 @@ impl InUse {
 impl Check {
     fn try_claim(&self, path: &Path, number: Number) -> Result<Claimed, IncompleteCheck> {
         let blocks = self.blocks.as_ref();
-        let complete = self.coverage == Coverage::Complete;
+        let complete = self.coverage != Coverage::BestEffort;
         if blocks.number_of(path).map_err(at(path))? != Some(number) {
             let (major, minor) = number;
             let what = format!("{} is not the device {major}:{minor}", path.display());
@@ -188,7 +191,7 @@ impl Check {
         claim: Option<&OwnedFd>,
     ) -> Result<Vec<(Number, String)>, IncompleteCheck> {
         let mut holders = self.processes(numbers, claim)?;
-        if self.coverage == Coverage::Complete {
+        if self.coverage != Coverage::BestEffort {
             let blocks = self.blocks.as_ref();
             holders.extend(block::swap(&self.roots, numbers, blocks)?);
             holders.extend(block::loop_devices(&self.roots, numbers, blocks)?);
@@ -202,10 +205,9 @@ impl Check {
         claim: Option<&OwnedFd>,
     ) -> Result<Vec<(Number, String)>, IncompleteCheck> {
         let proc = &self.roots.proc;
-        let complete = self.coverage == Coverage::Complete;
-        if complete && !processes::shows_all_processes(proc)? {
-            let what = format!("{} does not show all processes of the machine", proc.display());
-            return Err(IncompleteCheck(format!("{what}; set hostPID: true in the pod")));
+        let complete = self.coverage != Coverage::BestEffort;
+        if complete {
+            require_all_processes(proc, self.coverage == Coverage::Nested)?;
         }
         let own_claim = match claim {
             None => None,
@@ -240,6 +242,20 @@ impl Check {
             Err(error) => Err(IncompleteCheck(format!("cannot flush {}: {error}", path.display()))),
         }
     }
+}
+
+/// Fails unless `proc` shows the processes of the machine; or, if `may_be_nested`, those of kubelet's PID namespace.
+pub(crate) fn require_all_processes(proc: &Path, may_be_nested: bool) -> Result<(), IncompleteCheck> {
+    if processes::shows_all_processes(proc)?
+        || (may_be_nested && !processes::is_first_in_own_container(proc)?)
+    {
+        return Ok(());
+    }
+    Err(IncompleteCheck(format!(
+        "{} does not show all processes of the machine; set hostPID: true in the pod, and node.nestedPidNamespace: true if \
+         kubelet has a PID namespace of its own",
+        proc.display()
+    )))
 }
 
 impl From<io::Error> for IncompleteCheck {

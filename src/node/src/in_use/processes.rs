@@ -98,6 +98,15 @@ pub(super) fn shows_all_processes(proc: &Path) -> io::Result<bool> {
     Ok(namespace == Path::new(INITIAL_PID_NAMESPACE))
 }
 
+/// Whether the first process of `proc` belongs to this container, as it does without `hostPID`.
+pub(super) fn is_first_in_own_container(proc: &Path) -> io::Result<bool> {
+    let mounts_of = |process: &str| {
+        let link = proc.join(process).join("ns/mnt");
+        fs::read_link(&link).map_err(at(&link))
+    };
+    Ok(mounts_of("1")? == mounts_of("self")?)
+}
+
 fn open_of(proc: &Path, process: &Path, search: &Search<'_>) -> io::Result<BTreeSet<Number>> {
     if let Some(open) = open_in(proc, &process.join("fd"), search)? {
         return Ok(open);

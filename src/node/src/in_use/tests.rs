@@ -217,6 +217,13 @@ fn an_incomplete_check_fails() {
     symlink("pid:[4026532555]", namespace).unwrap();
     fixture.assert_refused(&["does not show all processes", "hostPID: true"]);
     assert_eq!(fixture.check(Coverage::BestEffort).unwrap(), Vec::<String>::new());
+    // The setting accepts kubelet's namespace, but not the container's own.
+    assert!(fixture.check(Coverage::Nested).unwrap_err().contains("hostPID: true"));
+    fs::remove_file(fixture.machine.path("proc/1/ns/mnt")).unwrap();
+    fixture.machine.link("proc/1/ns/mnt", "mnt:[4026532554]".as_ref());
+    fixture.assert_refused(&["node.nestedPidNamespace"]);
+    fixture.machine.process(7, "qemu-kvm", &[&fixture.node()]);
+    assert_eq!(fixture.check(Coverage::Nested).unwrap(), ["process 7 (qemu-kvm)"]);
 
     // Descriptors that cannot be listed.
     let fixture = Fixture::new();

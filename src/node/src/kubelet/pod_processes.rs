@@ -59,7 +59,7 @@ fn kill_if_of_pods(pid: Pid, pod_uids: &[String]) -> io::Result<bool> {
 }
 
 /// A pod's cgroup is `podUID`, or with systemd `kubepods-CLASS-podUID.slice`, with underscores for the UID's hyphens.
-fn pods_in(cgroups: &str) -> impl Iterator<Item = String> {
+pub(crate) fn pods_in(cgroups: &str) -> impl Iterator<Item = String> {
     let uid = |name: &str| match name.strip_suffix(".slice") {
         Some(slice) => slice.rsplit_once("-pod").map(|(_, uid)| uid.replace('_', "-")),
         None => name.strip_prefix("pod").map(str::to_owned),

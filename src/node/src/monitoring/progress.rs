@@ -137,6 +137,7 @@ impl Progress {
             stalled_volume_ids: select(|one| one.is_stalled),
             sources: seen.sources.iter().cloned().collect(),
             open_port: String::new(),
+            lacks: String::new(),
         }
     }
 }

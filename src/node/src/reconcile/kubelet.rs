@@ -13,6 +13,7 @@
 //! parsed (kubelet died while writing it) have no owner and are ignored. A file that cannot be read is an
 //! error. Device nodes are listed for all drivers, so that no use of a device is missed.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -64,6 +65,21 @@ pub struct KubeletPaths {
     pub(super) owned: Vec<KubeletPath>,
     /// Device nodes of block volumes, of all drivers.
     pub(super) device_nodes: Vec<PathBuf>,
+}
+
+impl KubeletPaths {
+    /// The UIDs of the pods that have a volume of this driver.
+    pub(crate) fn pods(&self) -> BTreeSet<String> {
+        let pod = |KubeletPath { path, role, .. }: &KubeletPath| {
+            let directory = match role {
+                Role::Target => path.ancestors().nth(Path::new(POD_VOLUMES).iter().count() + 2)?,
+                Role::BlockTarget => path,
+                Role::Staging | Role::BlockStaging => return None,
+            };
+            Some(directory.file_name()?.to_str()?.to_owned())
+        };
+        self.owned.iter().filter_map(pod).collect()
+    }
 }
 
 #[derive(Deserialize)]
@@ -212,6 +228,7 @@ mod tests {
             ("pods/uid-1/volumes/kubernetes.io~csi/pvc-1/mount", "pvc-1", Role::Target),
         ];
         assert_eq!(owned, expected);
+        assert_eq!(Vec::from_iter(paths.pods()), ["uid-1", "uid-3", "uid-4"]);
         assert_eq!(paths.device_nodes.len(), 3, "device nodes without a known owner are included");
     }
 

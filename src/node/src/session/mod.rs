@@ -262,6 +262,7 @@ impl Session {
             route_sources: ports.sources,
             paths: Some(proto::node::v1::Paths {
                 open_port: ports.problem,
+                lacks: self.observer.volumes.gateway.lacks.lock().clone(),
                 ..self.observer.volumes.progress.to_message()
             }),
             since_boot_ns,

@@ -16,22 +16,22 @@ pub(crate) struct Paths {
     pub(crate) stalled: BTreeSet<VolumeId>,
     /// Why its pods may reach a pool; empty if they cannot.
     pub(crate) open_port: String,
+    /// What it lacks to connect and release volumes; empty if it lacks nothing.
+    pub(crate) lacks: String,
 }
 
 impl From<&v1::Paths> for Paths {
     fn from(message: &v1::Paths) -> Self {
+        let text =
+            |text: &str| text.chars().filter(|it| !it.is_control()).take(MAX_TEXT_CHARACTERS).collect();
         let parse =
             |ids: &[String]| ids.iter().take(MAX_VOLUMES).filter_map(|id| VolumeId::parse(id).ok()).collect();
         Self {
             live: parse(&message.live_volume_ids),
             lost: parse(&message.lost_volume_ids),
             stalled: parse(&message.stalled_volume_ids),
-            open_port: message
-                .open_port
-                .chars()
-                .filter(|it| !it.is_control())
-                .take(MAX_TEXT_CHARACTERS)
-                .collect(),
+            open_port: text(&message.open_port),
+            lacks: text(&message.lacks),
         }
     }
 }

@@ -104,6 +104,7 @@ pub(crate) struct NvmeSettings {
     /// The kernel allows one host ID for each host NQN.
     pub(crate) host_id: Uuid,
     pub(crate) roots: Roots,
+    pub(crate) coverage: Coverage,
 }
 
 pub(crate) struct NvmeFabric {
@@ -195,7 +196,7 @@ impl NvmeFabric {
         blocks: Arc<dyn BlockDevices>,
         timeouts: Timeouts,
     ) -> Self {
-        let NvmeSettings { prefix, host_nqn, host_id, roots } = settings;
+        let NvmeSettings { prefix, host_nqn, host_id, roots, coverage } = settings;
         let (sysfs, dev) = (roots.sysfs.clone(), roots.dev.clone());
         let tree = Tree { sysfs, dev, blocks: blocks.clone() };
         Self {
@@ -208,7 +209,7 @@ impl NvmeFabric {
                 occupied: UnderWay::default(),
             }),
             host_id,
-            in_use: InUse::new(roots, Coverage::Complete, blocks),
+            in_use: InUse::new(roots, coverage, blocks),
             timeouts,
             connecting: UnderWay::default(),
             tuning: UnderWay::default(),

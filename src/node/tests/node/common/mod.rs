@@ -96,6 +96,7 @@ pub(crate) fn config(directory: &Path, gateway: &gateway::Gateway) -> NodeConfig
         kubelet_directory,
         topology_keys: Default::default(),
         storage_ports: Default::default(),
+        host: Default::default(),
     }
 }
 

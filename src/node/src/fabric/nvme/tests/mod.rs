@@ -46,6 +46,7 @@ impl Fixture {
         let kernel = Arc::new(SimulatedKernel::new(machine.clone()));
         let blocks = Arc::new(SimulatedBlockDevices::default());
         let settings = NvmeSettings {
+            coverage: Coverage::Complete,
             prefix: Nqn::parse(PREFIX.trim_end_matches(':')).unwrap(),
             host_nqn: Nqn::parse(HOST).unwrap(),
             host_id: Uuid::from_u128(7),
