@@ -116,6 +116,12 @@ alerts:
     severity: warning
     summary: Pods may reach the storage port
     description: A node has no rule that keeps its pods from the pools, or spares an address. The label `subject` names the node, and `kubectl rds status` the cause.
+  - alert: RdsCsiNodeUnfit
+    expr: last_over_time((sum by (subject) (rds_csi_problems{code="node_unfit"}))[30s:10s]) > 0
+    for: 15m
+    severity: warning
+    summary: A node lacks something that volumes need
+    description: It cannot connect or release volumes, or not before a shutdown. The label `subject` names the node, and `kubectl rds status` the remedy.
   - alert: RdsCsiVolumeWaits
     expr: last_over_time((sum by (subject) (rds_csi_problems{code="volume_waits"}))[30s:10s]) > 0
     for: 1h

@@ -12,13 +12,15 @@ numbers:
   trimIntervalSeconds: [0, 31536000]
   trashSeconds: [0, 31536000]
 
-# "unlimited", or a whole number with one of the units: the least, the most, and both for people.
+# "unlimited", or a number with one of the units: the least, the most, and both for people.
 rates:
   readIops: [10, 10000000, 10 to 10M]
   writeIops: [10, 10000000, 10 to 10M]
   readBytesPerSecond: [65536, 107374182400, 64Ki to 100Gi]
   writeBytesPerSecond: [65536, 107374182400, 64Ki to 100Gi]
-units: {"": 1, k: 1000, M: 1000000, G: 1000000000, Ki: 1024, Mi: 1048576, Gi: 1073741824}
+# Those with several letters may have any case.
+units: {"": 1, k: 1e3, M: 1e6, G: 1e9, T: 1e12, kb: 1e3, mb: 1e6, gb: 1e9, tb: 1e12,
+  ki: 1024, mi: 1048576, gi: 1073741824, ti: 1099511627776, kib: 1024, mib: 1048576, gib: 1073741824, tib: 1099511627776}
 
 words:
   fsType: [ext4, xfs, ""]
@@ -27,6 +29,9 @@ words:
 
 # templates/_classes.tpl has their rules.
 others: [volumePath, nvmeAddress, mkfsOptions, pools, poolSelector]
+
+# The class in the README of the Go driver has these. The pool's values decide in their place.
+ignored: [rdsAddress, sshPort, nqnPrefix]
 
 # What each option in mkfsOptions takes: no value, a number, or names from a list.
 mkfs:

@@ -596,27 +596,6 @@ spec:
       tolerations:
         - operator: Exists
       initContainers:
-        - name: modprobe
-          image: registry.example/rds-csi:0.5.0
-          imagePullPolicy: IfNotPresent
-          command: [modprobe, --all, nvme-tcp, ext4, xfs]
-          securityContext:
-            runAsUser: 0
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
-              add: [SYS_MODULE]
-            seLinuxOptions:
-              type: spc_t
-          resources:
-            limits:
-              memory: 128Mi
-            requests:
-              cpu: 10m
-              memory: 32Mi
-          volumeMounts:
-            - {name: modules, mountPath: /lib/modules, readOnly: true}
         - name: udev-rule
           image: registry.example/rds-csi:0.5.0
           imagePullPolicy: IfNotPresent
@@ -674,6 +653,12 @@ spec:
               value: "192.0.2.10:4420,192.0.2.20:4420"
             - name: RDS_CSI_BLOCK_PODS
               value: "true"
+            - name: RDS_CSI_MODULES
+              value: "nvme-tcp,ext4,xfs"
+            - name: RDS_CSI_NESTED_PID_NAMESPACE
+              value: "false"
+            - name: RDS_CSI_SHUTDOWN_SECONDS
+              value: "30"
           ports:
             - {name: metrics, containerPort: 9809, protocol: TCP}
           # The probes that restart a container are patient: a restart does not help a node that is short of CPU.
@@ -783,8 +768,6 @@ spec:
           hostPath: {path: /sys, type: Directory}
         - name: machine-id
           hostPath: {path: /etc/machine-id, type: File}
-        - name: modules
-          hostPath: {path: /lib/modules, type: Directory}
         - name: udev-rules
           hostPath: {path: /run/udev/rules.d, type: DirectoryOrCreate}
         # Settings, the CA of the controllers' certificates, and the token that identifies this node.

@@ -174,7 +174,7 @@ fn containers() -> Vec<Violation> {
             NODES,
             "/spec/template/spec/initContainers/0/resources",
             Value::Null,
-            "modprobe",
+            "udev-rule",
         ),
         (
             "every container has",

@@ -153,7 +153,7 @@ fn each_distribution_renders_and_says_how_it_was_tested() {
         ("k0s", "/var/lib/k0s/kubelet", true, 6443),
         ("microk8s", "/var/snap/microk8s/common/var/lib/kubelet", true, 16443),
         ("talos", "/var/lib/kubelet", false, 6443),
-        ("nixos", "/var/lib/kubelet", false, 6443),
+        ("nixos", "/var/lib/kubelet", true, 6443),
         ("harvester", "/var/lib/kubelet", true, 6443),
         ("openshift", "/var/lib/kubelet", true, 5353),
     ] {
@@ -164,8 +164,8 @@ fn each_distribution_renders_and_says_how_it_was_tested() {
         expect_none(&file, &objects.0.iter().flat_map(mistakes).collect::<Vec<_>>());
         assert!(objects.settings("rds-csi-node", "node.toml").contains(&format!("{kubelet:?}")), "{file}");
         let plugins = objects.find("DaemonSet", "rds-csi-node").expect("the plugins");
-        let first = list(plugins, "spec/template/spec/initContainers");
-        assert_eq!(first.iter().any(|one| one["name"] == "modprobe"), loads_modules, "{file}");
+        let variables = list(plugins, "spec/template/spec/containers/0/env");
+        assert_eq!(variables.iter().any(|one| one["name"] == "RDS_CSI_MODULES"), loads_modules, "{file}");
         assert!(egress(&objects).contains(&&json!(port)), "{file}");
     }
 }

@@ -17,6 +17,7 @@ mod guests;
 mod operation;
 mod pools;
 mod suite;
+mod traits;
 mod volumes;
 mod whole;
 
@@ -30,6 +31,7 @@ use tokio::time::timeout;
 
 use cluster::Cluster;
 use cluster::kubevirt::KubeVirt;
+use cluster::network::Layout;
 
 /// Time limit of the run.
 const RUN_LIMIT_S: u64 = 14_400;
@@ -188,7 +190,7 @@ fn names(scenarios: &[impl Named]) -> Vec<String> {
 /// Returns the names of the scenarios.
 async fn run() -> Result<Vec<String>> {
     let arguments = Arguments::parse(std::env::args().skip(1))?;
-    let start = async || Cluster::start().await.context("cannot start Kubernetes");
+    let start = async || Cluster::start(Layout::Routed).await.context("cannot start Kubernetes");
     match arguments.setup {
         Setup::Plain => {
             let scenarios = arguments.select()?;
@@ -203,6 +205,19 @@ async fn run() -> Result<Vec<String>> {
             let result = within_limit(whole::trial::run(&cluster, &mut machine)).await;
             finish(&cluster, &arguments, result).await?;
             Ok(vec!["trial".to_owned()])
+        }
+        Setup::Whole if arguments.words == ["traits"] => {
+            let mut cluster = Cluster::start(Layout::Overlay).await.context("cannot start Kubernetes")?;
+            // The machines stay for `--hold`.
+            let mut system = None;
+            let result = within_limit(async {
+                let system =
+                    system.insert(traits::start(&cluster).await.context("cannot start the machines")?);
+                traits::run(&mut cluster, system).await
+            })
+            .await;
+            finish(&cluster, &arguments, result).await?;
+            Ok(vec!["traits".to_owned()])
         }
         Setup::Whole => {
             let scenarios = arguments.select()?;

@@ -256,6 +256,12 @@
   {{- if and $text (eq .file "rds-private-key") -}}
     {{- if not (regexMatch "-----BEGIN [A-Z ]*PRIVATE KEY" $text) }}{{ fail (print .field " is not a private key; use --set-file, not --set, with the file whose name does not end in .pub") }}{{ end -}}
     {{- if not (regexMatch "-----END [A-Z ]*PRIVATE KEY" $text) }}{{ fail (print .field " is cut off: its END line is missing; give the whole file with --set-file") }}{{ end -}}
+    {{- /* OpenSSH's format begins with its name, the cipher, and the key's type. */ -}}
+    {{- $body := regexReplaceAll "\\s" $text "" -}}
+    {{- $start := "b3BlbnNzaC1rZXktdjEAAAAA" -}}
+    {{- $remedy := "create a key with `ssh-keygen -t ed25519 -N '' -f rds-csi`, and give rds-csi.pub to the server" -}}
+    {{- if or (regexMatch "BEGIN ENCRYPTED|Proc-Type: 4,ENCRYPTED" $text) (and (contains $start $body) (not (contains (print $start "BG5vbmU") $body))) }}{{ fail (print .field " has a passphrase, which the driver cannot enter; " $remedy) }}{{ end -}}
+    {{- if regexMatch (print "BEGINRSA|" $start "BG5vbmUAAAAEbm9uZQAAAAAAAAABAA....AAAAdzc2gtcn|-----MII[A-Za-z0-9+/]{3}IBADANBgkqhkiG9w0BAQEF") $body }}{{ fail (print .field " is an RSA key, which the driver refuses; " $remedy) }}{{ end -}}
   {{- else if $text -}}
     {{- if contains "PRIVATE KEY" $text }}{{ fail (print .field " has a private key; give the server's public host keys, as ssh-keyscan prints them") }}{{ end -}}
     {{- if not (regexMatch "\\sAAAA" $text) }}{{ fail (print .field " has no key; give lines such as `ssh-ed25519 AAAA...`, or a file of them with --set-file") }}{{ end -}}

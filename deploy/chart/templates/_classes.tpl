@@ -73,10 +73,12 @@ parameters does not stop an upgrade: they cannot be changed, and its old volumes
   {{- end -}}
 {{- else if hasKey .rules.rates .key -}}
   {{- $allowed := get .rules.rates .key -}}
-  {{- $digits := regexFind "^[0-9]*" .value -}}
-  {{- $rate := mulf (float64 $digits) (get .rules.units (trimPrefix $digits .value) | float64) -}}
+  {{- $number := regexFind "^[0-9.]*([eE][0-9]+$)?" .value -}}
+  {{- $unit := trimPrefix $number .value -}}
+  {{- $long := regexReplaceAll "^ +" $unit "" | lower -}}
+  {{- $rate := mulf (float64 $number) (get .rules.units (gt (len $long) 1 | ternary $long $unit) | float64) | floor -}}
   {{- if and (ne .value "unlimited") (or (lt $rate (float64 (first $allowed))) (gt $rate (float64 (index $allowed 1)))) -}}
-    is {{ quote .value }}; use unlimited, or {{ last $allowed }} as a whole number, alone or with k, M, G, Ki, Mi or Gi
+    is {{ quote .value }}; use unlimited, or {{ last $allowed }} as a number, alone or with a unit such as k, M, Mi or MiB
   {{- end -}}
 {{- else if $words -}}
   {{- if not (has .value $words) }}is {{ quote .value }}; use "{{ compact $words | join `" or "` }}"{{ end -}}
@@ -88,7 +90,7 @@ parameters does not stop an upgrade: they cannot be changed, and its old volumes
   {{- if not (regexMatch "^[^/]+/(fstype|[a-z-]*secret-name(space)?)$" .key) -}}
     is not a parameter of the provisioner, which has only fstype and the names of Secrets with this prefix
   {{- end -}}
-{{- else if not (has .key .rules.others) -}}
+{{- else if not (has .key (concat .rules.others .rules.ignored)) -}}
   is not a parameter; parameters are {{ keys .rules.numbers .rules.rates .rules.words | concat .rules.others | sortAlpha | join ", " }}
 {{- end -}}
 {{- end }}
@@ -99,7 +101,7 @@ parameters does not stop an upgrade: they cannot be changed, and its old volumes
   a trim would undo the preallocation; remove this parameter or preallocated
 {{- else if and (eq .key "csi.storage.k8s.io/fstype") (hasKey .all "fsType") -}}
   the provisioner refuses it together with fsType; remove one of them
-{{- else if and (or (and (eq .key "preallocated") (eq .value "true")) (and (eq .key "trashSeconds") (atoi .value))) .pools -}}
+{{- else if and (eq .key "preallocated") (eq .value "true") .pools -}}
   {{- $kinds := list -}}
   {{- range .pools }}{{ $kinds = append $kinds .kind }}{{ end -}}
   {{- if not (has "linux" $kinds) }}needs a Linux server, and the class has only RouterOS{{ end -}}

@@ -252,6 +252,9 @@ true
 {{- end -}}
 {{- if lt (len (uniq $ports)) 3 }}{{ fail (printf "node.ports: %s: the three ports must be different" (join ", " $ports)) }}{{ end -}}
 {{- if eq (mod (int .Values.controller.replicas) 2) 0 }}{{ fail "controller.replicas: must be odd; 3 is recommended" }}{{ end -}}
+{{- with .Values.controller.raft }}{{ if not (and (lt (int .heartbeatMs) (int .electionMinMs)) (lt (int .electionMinMs) (int .electionMaxMs))) -}}
+{{- fail (printf "controller.raft: must be heartbeatMs < electionMinMs < electionMaxMs, but they are %v, %v and %v" .heartbeatMs .electionMinMs .electionMaxMs) -}}
+{{- end }}{{ end -}}
 {{- include "rds-csi.checkLedger" . -}}
 {{- if and .Values.orphans.enabled (not (include "rds-csi.hasValidGrace" .)) }}{{ fail "orphans.graceSeconds: must be 1 to 604800" }}{{ end -}}
 {{- $election := .Values.sidecarElection -}}
@@ -263,6 +266,15 @@ true
 {{- $enabled := toString (.Values.storageProfiles).enabled -}}
 {{- $isWanted := or (eq $enabled "true") (and (eq $enabled "auto") (.Capabilities.APIVersions.Has "cdi.kubevirt.io/v1beta1")) -}}
 {{- if and $isWanted (include "rds-csi.classes" . | fromJsonArray) (eq (include "rds-csi.hasNodes" .) "true") }}true{{ end -}}
+{{- end }}
+
+{{/* Whether a hook guards the uninstallation; empty for no. Without Helm's release, its Job would run at once. Without node plugins,
+the volumes may be those of the Go driver. */}}
+{{- define "rds-csi.guardsUninstall" -}}
+{{- $guard := dig "uninstallGuard" "auto" .Values.AsMap | toString -}}
+{{- if eq $guard "true" }}true
+{{- else if and (eq $guard "auto") (eq (include "rds-csi.hasNodes" .) "true") (lookup "v1" "Namespace" "" "kube-system") }}true
+{{- end -}}
 {{- end }}
 
 {{/* Whether the driver accepts orphans.graceSeconds; empty for no. The schema allows more, as the releases did. */}}

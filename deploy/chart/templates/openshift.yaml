@@ -5,6 +5,7 @@
 {{- if not .Values.certificates.certManager }}{{ $confined = append $confined (print $name "-certificates") }}{{ end }}
 {{- if include "rds-csi.appliesProfiles" . }}{{ $confined = append $confined (print $name "-profiles") }}{{ end }}
 {{- if include "rds-csi.schedules" . | fromJson }}{{ $confined = append $confined (print $name "-schedules") }}{{ end }}
+{{- if include "rds-csi.guardsUninstall" . }}{{ $confined = append $confined (print $name "-uninstall") }}{{ end }}
 {{- $users := dict "nonroot-v2" $confined }}
 {{- if eq (include "rds-csi.hasNodes" .) "true" }}{{ $_ := set $users "privileged" (list (include "rds-csi.node" .)) }}{{ end }}
 {{- range $constraints, $accounts := $users }}

@@ -20,7 +20,7 @@ pub struct Capacity {
     pub volume_bytes: Option<u64>,
     /// What is set aside for snapshots.
     pub snapshot_bytes: u64,
-    /// A server of 0.4.0 counts all of its space as free and as unwritten. RouterOS and a server before 0.4.0 have none.
+    /// A server of 0.4.0 counts all of its space as free and as unwritten. `None` for a server before 0.4.0, and for RouterOS while its trash is empty.
     pub trash: Option<TrashTotals>,
 }
 

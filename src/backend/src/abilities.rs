@@ -146,6 +146,11 @@ pub trait BlockLists: Send + Sync {
 /// Keeps removed volumes for a while. The removals of [`Volumes`] keep them for the default time, without a label.
 #[async_trait]
 pub trait Trash: Send + Sync {
+    /// Whether it keeps only the volumes that ask for a time, and nothing else. Its entries then expire only by a purge.
+    fn is_optional(&self) -> bool {
+        false
+    }
+
     /// As [`Volumes::remove`].
     async fn discard(
         &self,

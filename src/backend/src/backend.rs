@@ -58,6 +58,11 @@ impl Backend {
         }
     }
 
+    /// The trash that a volume with this `trashSeconds` is offered to.
+    pub fn trash_for(&self, seconds: Option<u32>) -> Option<&dyn Trash> {
+        self.trash.as_deref().filter(|trash| !trash.is_optional() || seconds > Some(0))
+    }
+
     pub fn restricts_hosts(&self) -> bool {
         matches!(self.exports, Exports::Restricted(_))
     }

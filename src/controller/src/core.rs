@@ -210,6 +210,9 @@ impl Core {
             one,
             Search { lookup, kubernetes, settings, orphans: self.orphans.clone() },
         );
+        if one.backend().trash.as_ref().is_some_and(|trash| trash.is_optional()) {
+            runner.on_appliance("expiry", one, crate::pools::expiry::Expiry { replica: replica() });
+        }
         let backups = RegularBackups { restorer: self.restorer.clone(), config: self.backup_settings };
         runner.on_appliance("backups of the ledger", one, backups);
         if one.pair.is_some() {

@@ -22,6 +22,7 @@ mod ports;
 mod restore;
 mod run;
 mod status_page;
+pub mod uninstall;
 
 pub use crate::core::Core;
 pub use config::{

@@ -106,7 +106,7 @@ pub(super) fn render(reply: &ListTrashReply, selection: &Selection) -> String {
     let none = reply
         .without_trash
         .iter()
-        .map(|name| format!("Pool {name} has no trash: RouterOS and servers before 0.4.0 delete at once.\n"));
+        .map(|name| format!("Pool {name} has no trash: RouterOS keeps only the volumes of classes with trashSeconds, and a server before 0.4.0 none.\n"));
     table.render_or(&selection.nothing("deleted volume"))
         + String::from_iter(removals.chain(unknown).chain(none)).as_str()
 }

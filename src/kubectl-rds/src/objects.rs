@@ -106,13 +106,15 @@ partial! {
     struct PersistentVolumeSpec {
         storage_class_name: String,
         persistent_volume_reclaim_policy: String,
+        access_modes: Vec<String>,
+        volume_mode: String,
         claim_ref: Option<Reference>,
         csi: CsiSource,
         local: Option<Directory>,
         host_path: Option<Directory>,
         node_affinity: VolumeNodeAffinity,
     }
-    struct CsiSource { driver: String, volume_handle: String, volume_attributes: VolumeAttributes }
+    struct CsiSource { driver: String, volume_handle: String, fs_type: String, volume_attributes: VolumeAttributes }
     struct VolumeAttributes { pool: String }
     struct Directory { path: String }
     struct VolumeNodeAffinity { required: NodeSelector }
@@ -149,7 +151,9 @@ partial! {
         #[serde(skip_serializing_if = "Option::is_none")]
         toleration_seconds: Option<i64>,
     }
-    struct Container { name: String, command: Option<Vec<String>> }
+    struct Container { name: String, command: Option<Vec<String>>, env: Vec<Variable>, ports: Vec<ContainerPort> }
+    struct Variable { name: String, value: String }
+    struct ContainerPort { name: String, container_port: u64 }
     struct PodVolume { name: String, persistent_volume_claim: ClaimSource, ephemeral: Option<Unread>, host_path: Directory }
     struct ClaimSource { claim_name: String }
     struct PodStatus {
@@ -158,6 +162,8 @@ partial! {
         message: String,
         conditions: Vec<Condition>,
         container_statuses: Vec<ContainerStatus>,
+        #[serde(rename = "podIP")]
+        pod_ip: String,
     }
     struct ContainerStatus { name: String, restart_count: u64, state: ContainerState }
     struct ContainerState { waiting: Report, terminated: Option<Report> }
@@ -169,7 +175,7 @@ partial! {
     struct VolumeSnapshotStatus { bound_volume_snapshot_content_name: String, ready_to_use: bool, creation_time: String }
     struct SnapshotContentSpec { driver: String, volume_snapshot_ref: Reference, source: SnapshotSource, source_volume_mode: String }
     struct SnapshotContentStatus { snapshot_handle: String }
-    struct SnapshotClass { driver: String, deletion_policy: String }
+    struct SnapshotClass { metadata: Metadata, driver: String, deletion_policy: String }
 
     struct StorageClass {
         provisioner: String,

@@ -15,7 +15,6 @@ mod labels;
 mod notes;
 mod objects;
 mod permits;
-mod quantity;
 mod reader;
 pub mod recovery;
 mod requests;
@@ -40,7 +39,6 @@ pub use objects::snapshots::{
     EXPIRED_ANNOTATION, FAILURE_ANNOTATION, SUBJECT_ANNOTATION, TAKEN_ANNOTATION, vm_snapshot_uid,
 };
 pub use objects::{RECOVERY_TAINT, RecordedError};
-pub use quantity::bytes as quantity_bytes;
 pub use requests::{Collection, RequestError, Requests};
 pub use secrets::{Secrets, StoredSecret, WriteError, date_of_api_server, trust_webhooks};
 pub use snapshots::snapshot_handles;

@@ -4,6 +4,7 @@ use certificates::command::CertificatesArguments;
 use clap::{Parser, Subcommand};
 use commands::logging::LoggingArguments;
 use controller::command::{ControllerArguments, ReplicaArguments};
+use controller::uninstall::GuardArguments;
 use ctl::CtlArguments;
 use node::command::NodeArguments;
 use schedules::command::ScheduleArguments;
@@ -106,6 +107,10 @@ pub enum Program {
     /// The request uses the controller's own port and certificate. It succeeds once another replica leads, or
     /// if the local one was not the leader, and fails after 10 s.
     HandOver(ReplicaArguments),
+    /// Fail while the cluster has PersistentVolumes of this driver
+    ///
+    /// A hook of the chart runs it before `helm uninstall`.
+    GuardUninstall(GuardArguments),
     /// Create and renew the certificates of a cluster, as Secrets
     ///
     /// For installations without another issuer such as cert-manager. It creates a certificate authority, a

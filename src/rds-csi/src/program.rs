@@ -28,6 +28,7 @@ impl Arguments {
             Program::NotIncluded(_) => true,
             Program::Ctl(_)
             | Program::HandOver(_)
+            | Program::GuardUninstall(_)
             | Program::StorageServer(_)
             | Program::Certificates(_)
             | Program::Schedule(_)
@@ -64,6 +65,7 @@ impl Arguments {
             Program::StorageServer(arguments) => server_admin::run(arguments).await,
             Program::Ctl(ctl) => ctl::run(ctl).await,
             Program::HandOver(replica) => controller::command::hand_over(&replica).await,
+            Program::GuardUninstall(arguments) => controller::uninstall::guard(&arguments).await,
             Program::Certificates(arguments) => certificates::command::run(&arguments).await,
             Program::Schedule(arguments) => schedules::command::run(&arguments).await,
             Program::Validate(arguments) => validate::run(&arguments),

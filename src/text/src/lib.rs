@@ -26,7 +26,12 @@ pub fn read_text_from(source: impl Read) -> io::Result<String> {
 
 /// As [`read_text`], for the content of a file. UTF-8 is not copied.
 pub fn decode_text(bytes: Vec<u8>) -> io::Result<String> {
-    decode(bytes).map_err(|_| io::Error::other("the file is not text in UTF-8 or UTF-16: save it as UTF-8"))
+    decode(bytes).map_err(|_| {
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the file is not text in UTF-8 or UTF-16: save it as UTF-8",
+        )
+    })
 }
 
 /// Reads a PEM file. Text between its blocks may have any encoding and is returned unchanged.

@@ -21,22 +21,50 @@ pub fn rounded_size(bytes: u64) -> String {
     size(bytes).trim_start_matches('~').to_owned()
 }
 
-/// Parses a number with a unit, and rounds down to bytes: `2TiB`, `2 Ti` or `3.84TB`.
-/// A letter alone is refused, as tools disagree about its meaning.
+/// Parses a quantity of Kubernetes, such as `1.5Gi`, `2T` or `5e7`, and rounds it up as Kubernetes does.
+pub fn quantity(text: &str) -> Option<u64> {
+    let (number, unit) = split_number(text);
+    let (scaled, divisor) = scale(number, unit)?;
+    scaled.div_ceil(divisor).try_into().ok()
+}
+
+/// Parses such a quantity, or a size as people write it: `2TiB`, `2 Ti` or `3.84TB`. It rounds down.
 pub fn parse_size(text: &str) -> Option<u64> {
-    let (number, unit) =
-        text.split_at(text.find(|character: char| !character.is_ascii_digit() && character != '.')?);
-    let mut letters = unit.trim().chars();
-    let exponent = "KMGTP".find(letters.next()?.to_ascii_uppercase())? + 1;
-    let base: u128 = match letters.as_str().to_ascii_lowercase().as_str() {
-        "i" | "ib" => 1024,
-        "b" => 1000,
-        _ => return None,
+    let (number, unit) = split_number(text);
+    let mut letters = unit.trim_start().chars();
+    let first = letters.next().map(|letter| letter.to_ascii_uppercase());
+    let unit = match (first, letters.as_str().to_ascii_lowercase().as_str()) {
+        (Some(first), "i" | "ib") => format!("{first}i"),
+        (Some('K'), "b") => "k".to_owned(),
+        (Some(first), "b") => first.to_string(),
+        // In Kubernetes it is a thousandth, and in other tools a million.
+        _ if unit == "m" => return None,
+        _ => unit.to_owned(),
     };
+    let (scaled, divisor) = scale(number, &unit)?;
+    (scaled / divisor).try_into().ok()
+}
+
+fn split_number(text: &str) -> (&str, &str) {
+    text.split_at(text.bytes().take_while(|byte| byte.is_ascii_digit() || *byte == b'.').count())
+}
+
+/// The value as a fraction, for a unit of Kubernetes.
+fn scale(number: &str, unit: &str) -> Option<(u128, u128)> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
-    let scaled = digits.checked_mul(base.pow(u32::try_from(exponent).ok()?))?;
-    (scaled / 10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?).try_into().ok()
+    let divisor = 10_u128.checked_pow(fraction.len().try_into().ok()?)?;
+    let power = |units: [&str; 7], base: u128| {
+        units.into_iter().zip(0..).find(|(name, _)| *name == unit).map(|(_, at)| base.pow(at))
+    };
+    let factor = power(["", "k", "M", "G", "T", "P", "E"], 1_000)
+        .or_else(|| power(["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"], 1_024))
+        .or_else(|| 10_u128.checked_pow(unit.strip_prefix(['e', 'E'])?.parse().ok()?));
+    match factor {
+        Some(factor) => Some((digits.checked_mul(factor)?, divisor)),
+        None if unit == "m" => Some((digits, divisor.checked_mul(1_000)?)),
+        None => None,
+    }
 }
 
 /// Formats a duration: `640 ms`, `12.3 s`, `5 min 20 s`, `3 h 12 min`.
@@ -53,6 +81,55 @@ pub fn duration(ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn quantities_are_read() {
+        let table: &[(&str, Option<u64>)] = &[
+            ("0", Some(0)),
+            ("1024", Some(1024)),
+            ("2Gi", Some(2 << 30)),
+            ("1.5Gi", Some(3 << 29)),
+            ("2048Mi", Some(2 << 30)),
+            ("4G", Some(4_000_000_000)),
+            ("1e9", Some(1_000_000_000)),
+            ("12E6", Some(12_000_000)),
+            ("1E", Some(1_000_000_000_000_000_000)),
+            ("1Ei", Some(1 << 60)),
+            ("1500m", Some(2)),
+            ("1181116006400m", Some(1_181_116_007)),
+            ("99999Pi", None),
+            ("", None),
+            ("Gi", None),
+            ("-1Gi", None),
+            ("1 Gi", None),
+            ("1GiB", None),
+            ("1.2.3", None),
+            ("NaN", None),
+            ("inf", None),
+            ("1e9999999999", None),
+            ("1\u{e9}", None),
+        ];
+        for (text, expect) in table {
+            assert_eq!(quantity(text), *expect, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn sizes_are_read_as_people_write_them() {
+        for (text, expected) in [
+            ("2T", Some(2_000_000_000_000)),
+            ("3.84TB", Some(3_840_000_000_000)),
+            ("2 tib", Some(2 << 40)),
+            ("50MiB", Some(50 << 20)),
+            ("1kB", Some(1_000)),
+            ("5e7", Some(50_000_000)),
+            ("10m", None),
+            ("2t", None),
+            ("2 Ti ", None),
+        ] {
+            assert_eq!(parse_size(text), expected, "{text:?}");
+        }
+    }
 
     #[test]
     fn rounded_sizes_are_marked() {

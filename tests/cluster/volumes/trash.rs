@@ -182,12 +182,27 @@ async fn a_young_entry_gives_way_only_to_a_vms_state_and_then_stays_listed() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn routeros_says_that_it_has_no_trash() -> Result<()> {
+async fn routeros_keeps_a_volume_only_if_its_class_asks() -> Result<()> {
     Lab::run(async |lab| {
-        let refusal = format!("{:#}", use_and_delete(lab, "60").await.err().context("it was created")?);
-        ensure!(refusal.contains("parameters[trashSeconds]"), "{refusal}");
+        let (csi, mut request) = (lab.csi("controller-1")?, create(VOLUME, MIB));
+        request.parameters.insert("trashSeconds".into(), "7200".into());
+        retry("create", || csi.create(request.clone())).await?;
+        let plain = retry("create", || csi.create(create("plain", MIB))).await?.volume_id;
+        for volume in [VOLUME, &plain] {
+            retry("delete", || csi.delete(volume)).await?;
+        }
+        let found = entries(lab).await?;
+        ensure!(matches!(&found[..], [entry] if entry["id"] == VOLUME), "{found:?}");
+        ensure!(!ctl_eventually_ok(lab, &["orphans"]).await?.contains(VOLUME));
+
+        let reply = ctl_eventually_ok(lab, &["undelete-volume", "default", VOLUME]).await?;
+        ensure!(reply.contains("7200"), "{reply}");
+        ctl_eventually_ok(lab, &["undelete-volume", "default", VOLUME, "--finish"]).await?;
+        retry("publish", || csi.publish(VOLUME, "node-a")).await?;
+        retry("unpublish", || csi.unpublish(VOLUME, "node-a")).await?;
+        retry("delete", || csi.delete(VOLUME)).await?;
+        ctl_ok(lab, &["purge", VOLUME, "--yes"]).await?;
         ensure!(ctl_ok(lab, &["trash"]).await?.contains("has no trash"));
-        let csi = lab.csi("controller-1")?;
         let volume = retry("create", || csi.create(create("a", MIB))).await?.volume_id;
         expect_refusal(lab, &["rollback", &format!("{volume}={VOLUME}")], "RouterOS").await
     })

@@ -88,7 +88,7 @@ pub(super) fn images(objects: &Objects) -> Vec<String> {
     })
 }
 
-/// Only the node plugin and its module loader need the host. `own-directory` needs root to change the owner
+/// Only the node plugin needs the host. `own-directory` needs root to change the owner
 /// of a host directory.
 pub(super) fn confined(objects: &Objects) -> Vec<String> {
     let mut found = check(objects, |workload, container| {
@@ -98,7 +98,6 @@ pub(super) fn confined(objects: &Objects) -> Vec<String> {
         let needs_root = workload.is_node() || name == "own-directory";
         let adds = list(security, "capabilities/add");
         let is_allowed = |capability: &Value| match name {
-            "modprobe" => capability == "SYS_MODULE",
             "own-directory" => {
                 ["CHOWN", "FOWNER", "DAC_OVERRIDE"].contains(&capability.as_str().unwrap_or(""))
             }

@@ -10,6 +10,7 @@ use rcgen::{
 };
 
 use crate::cluster::network::API_SERVICE;
+use crate::cluster::overlay::API_SERVICE_V6;
 
 const AUTHORITY_NAME: &str = "kubernetes";
 
@@ -35,7 +36,9 @@ impl Authority {
         let key = KeyPair::generate()?;
         let certificate = params.self_signed(&key)?.pem();
         let mut server = CertificateParams::new(vec!["kubernetes.default.svc".to_owned()])?;
-        server.subject_alt_names.extend([address, API_SERVICE].map(SanType::IpAddress));
+        server
+            .subject_alt_names
+            .extend([address, API_SERVICE, API_SERVICE_V6.into()].map(SanType::IpAddress));
         server.use_authority_key_identifier_extension = true;
         let (server_key, token_key) = (KeyPair::generate()?, KeyPair::generate()?);
         let issuer = Issuer::from_params(&params, &key);

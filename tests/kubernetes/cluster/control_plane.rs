@@ -11,7 +11,8 @@ use tests::requests::eventually_within;
 
 use crate::cluster::api::{Api, write_kubeconfig};
 use crate::cluster::authority::Authority;
-use crate::cluster::network::{GATEWAY, SERVICES};
+use crate::cluster::network::{GATEWAY, Layout, SERVICES};
+use crate::cluster::overlay::{SERVICES_V6, address_v6};
 use crate::cluster::program::{Program, built};
 use crate::cluster::{NODES, SPARE_NODE, VIRTUAL_NODES};
 
@@ -32,12 +33,13 @@ pub(crate) struct ControlPlane {
     pub(crate) address: SocketAddr,
     pub(crate) authority: Authority,
     pub(crate) programs: Vec<Program>,
+    pub(crate) layout: Layout,
     directory: PathBuf,
 }
 
 impl ControlPlane {
     /// Starts the programs with their state in `directory`, and waits until the API server is ready.
-    pub(crate) async fn start(directory: &Path, logs: &Path) -> Result<Self> {
+    pub(crate) async fn start(directory: &Path, logs: &Path, layout: Layout) -> Result<Self> {
         let address = SocketAddr::new(GATEWAY, PORT);
         let authority = Authority::create(&directory.join("certificates"), GATEWAY)?;
         let admin = token();
@@ -54,7 +56,7 @@ impl ControlPlane {
         let line =
             |(user, group, token): &(String, &str, String)| format!("{token},{user},{user},\"{group}\"\n");
         fs::write(&tokens, users.iter().map(line).collect::<String>()).context("cannot write the tokens")?;
-        let programs = vec![etcd(directory, logs)?, api_server(&authority, &tokens, logs)?];
+        let programs = vec![etcd(directory, logs)?, api_server(&authority, &tokens, logs, layout)?];
         let api = Api::new(address, &authority.certificate, &admin);
         let ready = eventually_within(READY_MS, "the API server is ready", async || {
             let answer = api.send("GET", "/readyz", None).await?;
@@ -65,7 +67,7 @@ impl ControlPlane {
             let logs: Vec<_> = programs.iter().map(Program::log_end).collect();
             return Err(error.context(logs.join("\n")));
         }
-        let mut started = Self { api, address, authority, programs, directory: directory.to_owned() };
+        let mut started = Self { api, address, authority, programs, layout, directory: directory.to_owned() };
         for (user, _, token) in &users {
             write_kubeconfig(&started.kubeconfig(user), address, &started.authority.certificate, token)?;
         }
@@ -124,13 +126,17 @@ fn etcd(directory: &Path, logs: &Path) -> Result<Program> {
     Program::start("etcd", command, logs)
 }
 
-fn api_server(authority: &Authority, tokens: &Path, logs: &Path) -> Result<Program> {
+fn api_server(authority: &Authority, tokens: &Path, logs: &Path, layout: Layout) -> Result<Program> {
+    let (address, services) = match layout {
+        Layout::Routed => (GATEWAY, SERVICES.to_owned()),
+        Layout::Overlay => (address_v6(0).into(), format!("{SERVICES_V6},{SERVICES}")),
+    };
     let mut command = Command::new(built("kube-apiserver")?);
     command.args([
         "--etcd-servers=http://127.0.0.1:2379".to_owned(),
-        format!("--advertise-address={GATEWAY}"),
+        format!("--advertise-address={address}"),
         format!("--secure-port={PORT}"),
-        format!("--service-cluster-ip-range={SERVICES}"),
+        format!("--service-cluster-ip-range={services}"),
         "--authorization-mode=Node,RBAC".to_owned(),
         "--enable-admission-plugins=NodeRestriction".to_owned(),
         "--allow-privileged=true".to_owned(),

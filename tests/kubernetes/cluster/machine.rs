@@ -11,9 +11,9 @@ use serde_json::json;
 use tests::requests::eventually_within;
 
 use crate::cluster::control_plane::{ControlPlane, PROXY, node_user};
-use crate::cluster::network::{self, PODS};
-use crate::cluster::node_settings;
+use crate::cluster::network::{self, Layout, PODS};
 use crate::cluster::program::{Program, built, run, tree};
+use crate::cluster::{node_settings, overlay};
 
 /// Time limit for the start of containerd.
 const READY_MS: u64 = 30_000;
@@ -22,6 +22,8 @@ const KUBELET: &str = "kubelet";
 
 pub(crate) struct Machine {
     pub(crate) name: String,
+    number: u8,
+    layout: Layout,
     address: IpAddr,
     directory: PathBuf,
     logs: PathBuf,
@@ -45,6 +47,8 @@ impl Machine {
     ) -> Result<Self> {
         let mut machine = Self {
             name: name.to_owned(),
+            number,
+            layout: control_plane.layout,
             address: if number == 0 { network::GATEWAY } else { network::port(number).address.into() },
             directory: directory.join(name),
             logs: logs.to_owned(),
@@ -74,7 +78,19 @@ impl Machine {
             run(Command::new(script).arg(&self.name).arg(&self.directory).arg(volumes))?;
         } else {
             network::create_namespace(&self.name, number, self.address)?;
-            network::add_routes(&self.name, number)?;
+            network::add_default_route(&self.name)?;
+            match self.layout {
+                Layout::Routed => network::add_route_to_pods(number)?,
+                Layout::Overlay => {
+                    let namespace = format!("--net={}", network::namespace(&self.name));
+                    run(Command::new("nsenter").args([
+                        &namespace,
+                        "sh",
+                        "-ec",
+                        &overlay::configure_v6(number, self.device()),
+                    ]))?;
+                }
+            }
             let mut command = Command::new("nsenter");
             command.arg(format!("--net={}", network::namespace(&self.name)));
             // Privileged pods find their node's mounts through its first process.
@@ -94,6 +110,24 @@ impl Machine {
         // `use-loop-devices` mounts it in the driver's containers.
         fs::copy(tree().join("tests/kubernetes/losetup"), self.directory.join("kubelet/losetup"))?;
         Ok(())
+    }
+
+    fn device(&self) -> &'static str {
+        if self.number == 0 { network::BRIDGE } else { "eth0" }
+    }
+
+    /// Once the node has its subnets.
+    pub(crate) fn start_flannel(&mut self, kubeconfig: &Path) -> Result<()> {
+        let settings = self.directory.join("flannel.json");
+        fs::write(&settings, overlay::settings().to_string())?;
+        let mut line =
+            vec![format!("NODE_NAME={}", self.name), built(overlay::FLANNEL)?.display().to_string()];
+        line.extend(overlay::flags(
+            &kubeconfig.to_string_lossy(),
+            &settings.to_string_lossy(),
+            self.device(),
+        ));
+        self.run_program(overlay::FLANNEL, Path::new("env"), &line)
     }
 
     /// A command in the machine's namespaces.
@@ -119,7 +153,7 @@ impl Machine {
             format!("--config={}", self.directory.join("kubelet.json").display()),
             format!("--kubeconfig={}", self.kubeconfig.display()),
             format!("--hostname-override={}", self.name),
-            format!("--node-ip={}", self.address),
+            format!("--node-ip={}", node_settings::addresses(self.number, self.address, self.layout)),
             "--v=2".to_owned(),
         ];
         self.run_program(KUBELET, &built(KUBELET)?, &arguments)
@@ -169,7 +203,7 @@ impl Machine {
         let Self { name, address, directory, .. } = self;
         let networks = directory.join("networks");
         fs::create_dir_all(&networks)?;
-        fs::write(networks.join("pods.conflist"), node_settings::network(number).to_string())?;
+        fs::write(networks.join("pods.conflist"), node_settings::network(number, self.layout).to_string())?;
         fs::write(
             directory.join("containerd.toml"),
             node_settings::containerd(&directory.join("containerd"), &networks),
@@ -185,9 +219,14 @@ impl Machine {
         kubelet["nodeStatusUpdateFrequency"] = json!("2s");
         kubelet["nodeStatusReportFrequency"] = json!("2s");
         fs::write(directory.join("kubelet.json"), kubelet.to_string())?;
+        let pods = if self.layout == Layout::Overlay {
+            format!("{},{PODS}", overlay::PODS_V6)
+        } else {
+            PODS.to_owned()
+        };
         let proxy = json!({
             "apiVersion": "kubeproxy.config.k8s.io/v1alpha1", "kind": "KubeProxyConfiguration",
-            "mode": "iptables", "hostnameOverride": name, "clusterCIDR": PODS,
+            "mode": "iptables", "hostnameOverride": name, "clusterCIDR": pods,
             "clientConnection": {"kubeconfig": control_plane.kubeconfig(PROXY)},
             "conntrack": {"maxPerCore": 0, "min": 0, "tcpEstablishedTimeout": "0s", "tcpCloseWaitTimeout": "0s"},
         });

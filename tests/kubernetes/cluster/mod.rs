@@ -8,6 +8,7 @@ pub(crate) mod kubevirt;
 pub(crate) mod machine;
 pub(crate) mod network;
 pub(crate) mod node_settings;
+pub(crate) mod overlay;
 pub(crate) mod program;
 
 use std::fs;
@@ -28,6 +29,7 @@ use tests::tools;
 use api::Api;
 use control_plane::ControlPlane;
 use machine::Machine;
+use network::Layout;
 use program::{Program, built, run, tree};
 
 /// The namespace of claims, pods and virtual machines.
@@ -71,7 +73,7 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Starts Kubernetes, without an appliance and without the driver.
-    pub(crate) async fn start() -> Result<Self> {
+    pub(crate) async fn start(layout: Layout) -> Result<Self> {
         let started = Instant::now();
         // The nodes' mounts keep it busy until they have ended: `tests/kubernetes/run` removes it.
         let directory = tempfile::Builder::new().prefix("nodes-").tempdir()?.keep();
@@ -87,7 +89,10 @@ impl Cluster {
         let images = tokio::task::spawn_blocking(move || images::create(&archives));
         network::create_bridge()?;
         network::add_route_to_services()?;
-        let control_plane = ControlPlane::start(&directory, &logs).await?;
+        if layout == Layout::Overlay {
+            run(Command::new("sh").args(["-ec", &overlay::configure_v6(0, network::BRIDGE)]))?;
+        }
+        let control_plane = ControlPlane::start(&directory, &logs, layout).await?;
         let mut machines = Vec::new();
         for (name, number) in NODES.into_iter().zip(0..) {
             let machine = Machine::start(name, number, &control_plane, &directory, &volumes, &logs).await;
@@ -95,7 +100,7 @@ impl Cluster {
         }
         let images = images.await?.context("cannot create the images")?;
         let api = control_plane.api.clone();
-        let cluster = Self {
+        let mut cluster = Self {
             api,
             control_plane,
             machines,
@@ -107,6 +112,11 @@ impl Cluster {
         };
         cluster.import(&images)?;
         cluster.kubectl(&["wait", "--for=condition=Ready", "node", "--all", "--timeout=60s"])?;
+        if layout == Layout::Overlay {
+            NODES.into_iter().zip(0..).try_for_each(|(name, number)| cluster.assign_subnets(name, number))?;
+            let kubeconfig = cluster.control_plane.administrator();
+            cluster.machines.iter_mut().try_for_each(|machine| machine.start_flannel(&kubeconfig))?;
+        }
         cluster.kubectl(&["label", "node", "--all", &format!("{}={}", ZONE.0, ZONE.1)])?;
         cluster.apply_file(&tree().join("tests/kubernetes/coredns.yaml"))?;
         cluster.apply_file(&built("snapshot-crds.yaml")?)?;

@@ -19,7 +19,16 @@ pub(crate) const DNS_ADDRESS: &str = "10.96.0.10";
 /// The addresses of the pods.
 pub(crate) const PODS: &str = "10.245.0.0/16";
 
-const BRIDGE: &str = "nodes";
+/// How the pods of different nodes reach each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Layout {
+    /// Over the first node, with IPv4.
+    Routed,
+    /// See [`crate::cluster::overlay`].
+    Overlay,
+}
+
+pub(crate) const BRIDGE: &str = "nodes";
 /// Prefix length of the nodes' network.
 const PREFIX: u8 = 24;
 
@@ -82,10 +91,8 @@ pub(crate) fn pods_of(number: u8) -> String {
     format!("10.245.{number}.0/24")
 }
 
-/// Adds the routes of a node: from it to everything else, and to its pods.
-pub(crate) fn add_routes(node: &str, number: u8) -> Result<()> {
-    ip(&["-n", node, "route", "add", "default", "via", &GATEWAY.to_string()])?;
-    add_route_to_pods(number)
+pub(crate) fn add_default_route(node: &str) -> Result<()> {
+    ip(&["-n", node, "route", "add", "default", "via", &GATEWAY.to_string()])
 }
 
 pub(crate) fn add_route_to_pods(number: u8) -> Result<()> {

@@ -7,18 +7,29 @@ use serde_json::{Value, json};
 
 use crate::cluster::control_plane::ControlPlane;
 use crate::cluster::images::BUSYBOX;
-use crate::cluster::network::{self, DNS_ADDRESS};
+use crate::cluster::network::{self, DNS_ADDRESS, Layout};
+use crate::cluster::overlay;
 
 /// The pods' network, for the CNI plugins.
-pub(crate) fn network(number: u8) -> Value {
-    json!({
-        "cniVersion": "1.0.0", "name": "pods",
-        "plugins": [{
-            "type": "bridge", "bridge": "cni0",
-            "isGateway": true, "isDefaultGateway": true, "hairpinMode": true,
-            "ipam": {"type": "host-local", "ranges": [[{"subnet": network::pods_of(number)}]]},
-        }],
-    })
+pub(crate) fn network(number: u8, layout: Layout) -> Value {
+    let mut bridge = json!({
+        "type": "bridge", "bridge": "cni0",
+        "isGateway": true, "isDefaultGateway": true, "hairpinMode": true,
+        "ipam": {"type": "host-local", "ranges": [[{"subnet": network::pods_of(number)}]]},
+    });
+    if layout == Layout::Overlay {
+        bridge["ipam"]["ranges"] = json!(overlay::pods_of(number).map(|subnet| [json!({"subnet": subnet})]));
+        bridge["mtu"] = json!(overlay::MTU);
+    }
+    json!({"cniVersion": "1.0.0", "name": "pods", "plugins": [bridge]})
+}
+
+/// For kubelet's `--node-ip`.
+pub(crate) fn addresses(number: u8, address: IpAddr, layout: Layout) -> String {
+    match layout {
+        Layout::Routed => address.to_string(),
+        Layout::Overlay => format!("{},{address}", overlay::address_v6(number)),
+    }
 }
 
 /// Root lacks CAP_SYS_RESOURCE in some development environments, so the OOM score is restricted.
@@ -35,7 +46,7 @@ pub(crate) fn containerd(root: &Path, networks: &Path) -> String {
 pub(crate) fn kubelet(address: IpAddr, control_plane: &ControlPlane) -> Value {
     json!({
         "apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration",
-        "address": address,
+        "address": if control_plane.layout == Layout::Overlay { json!("::") } else { json!(address) },
         "authentication": {"anonymous": {"enabled": false}, "webhook": {"enabled": true},
                            "x509": {"clientCAFile": control_plane.authority.certificate}},
         "authorization": {"mode": "Webhook"},

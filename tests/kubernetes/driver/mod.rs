@@ -138,9 +138,9 @@ impl Cluster {
         self.apply_chart(helm, chart, "appliance", &[])
     }
 
-    /// Removes the release, and waits for the end of its pods.
+    /// Removes the release, even if it has volumes, and waits for the end of its pods.
     pub(crate) fn helm_uninstall(&self) -> Result<()> {
-        run(self.helm("uninstall")?.args(["--wait", WAIT]))?;
+        run(self.helm("uninstall")?.args(["--no-hooks", "--wait", WAIT]))?;
         self.in_release(&["wait", "--for=delete", "pods", "--all", WAIT]).map(drop)
     }
 

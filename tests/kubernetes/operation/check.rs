@@ -20,7 +20,8 @@ const CDI: &str = "cdis.cdi.kubevirt.io";
 const LABEL: &str = "--selector=rds.csi.srvlab.io/check";
 const ENFORCE: &str = "pod-security.kubernetes.io/enforce";
 /// The disk is shared with everything else on this machine, so its speed must not decide the test.
-pub(crate) const ANY_DISK: &str = "--set controller.raft.electionMinMs=60000";
+pub(crate) const ANY_DISK: &str =
+    "--set controller.raft.electionMinMs=60000,controller.raft.electionMaxMs=60001";
 
 /// A check, its status, and words of its nodes, message or remedy.
 type Named<'a> = (&'a str, &'a str, &'a str);
@@ -90,7 +91,7 @@ fn block_pods(port: u16) -> String {
 async fn wrong_values(cluster: &Cluster) -> Result<()> {
     expect(cluster, "--set controller.replicas=4", &[("values", "failed", "must be odd")]).await?;
     let flags = "--set node.kubeletDirectory=/srv/kubelet,hotplug.kubevirtNamespace=elsewhere,appliance.sshPort=1 \
-        --set controller.replicas=5,controller.raft.electionMinMs=2";
+        --set controller.replicas=5,controller.raft.heartbeatMs=1,controller.raft.electionMinMs=2";
     let named = [
         ("kubelet-directory", "failed", "node.kubeletDirectory: /var/lib/kubelet"),
         ("kubevirt-namespace", "failed", "hotplug.kubevirtNamespace: kubevirt"),
@@ -161,7 +162,7 @@ async fn broken_driver(cluster: &Cluster) -> Result<()> {
 
 /// Expects that exactly these checks are not ok. It retries, as Kubernetes notices some changes only after a while.
 async fn expect(cluster: &Cluster, flags: &str, named: &[Named<'_>]) -> Result<()> {
-    let command = format!("kubectl rds check --output json {flags}");
+    let command = format!("kubectl rds check --output json --set node.nestedPidNamespace=true {flags}");
     let has_failed = named.iter().any(|(_, status, _)| *status == "failed");
     cluster
         .eventually(&format!("`{command}` names {named:?}"), async || {
@@ -169,8 +170,10 @@ async fn expect(cluster: &Cluster, flags: &str, named: &[Named<'_>]) -> Result<(
             let (text, status) =
                 printed.trim_end().rsplit_once('\n').with_context(|| format!("no report: {printed}"))?;
             let report: Value = serde_json::from_str(text)?;
-            // These nodes have their ledgers in memory, and this machine's kernel.
-            let is_usual = |row: &Value| row["check"] == "ledger-medium" || row["check"] == "authentication";
+            // These nodes have their ledgers in memory, this machine's kernel, and PID namespaces without systemd.
+            let is_usual = |row: &Value| {
+                ["ledger-medium", "authentication", "shutdown"].iter().any(|name| row["check"] == *name)
+            };
             let all = report["checks"].as_array().context("no checks")?;
             let rows = Vec::from_iter(all.iter().filter(|row| row["status"] != "ok" && !is_usual(row)));
             let found = BTreeSet::from_iter(

@@ -49,7 +49,7 @@ pub(crate) struct System {
     /// Those of [`VIRTUAL_NODES`].
     pub(crate) nodes: [DebianMachine; 2],
     /// Those of [`Scenario::Pair`], once that has begun.
-    pair: Option<[DebianMachine; 2]>,
+    pub(crate) pair: Option<[DebianMachine; 2]>,
 }
 
 impl System {

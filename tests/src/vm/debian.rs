@@ -37,6 +37,8 @@ pub enum Role {
     ServerWith { disk_mib: u64 },
     /// It has containerd, crun and the CNI plugins.
     Node,
+    /// The same with [`Kernel::Old`], which has no NVMe authentication.
+    OldNode,
     /// The same on User-Mode Linux, with room for VMs. It can read the host's files, below `/host`.
     UserModeNode,
 }
@@ -68,12 +70,21 @@ impl DebianMachine {
         let (image, kernel, memory_mib) = match role {
             Role::Server | Role::ServerWith { .. } => (artifacts.debian("server")?, Kernel::New, 768),
             Role::Node => (artifacts.debian("node")?, Kernel::New, 2_048),
+            Role::OldNode => (artifacts.debian("node")?, Kernel::Old, 2_048),
             Role::UserModeNode => (artifacts.debian("node")?, Kernel::UserMode, 4_096),
         };
         let disks = vec![path.join("system.img"), path.join("empty.img"), path.join("further.img")];
         succeed(Command::new("cp").arg("--sparse=always").arg(image).arg(&disks[0])).await?;
         if role == Role::UserModeNode {
             succeed(Command::new("resize2fs").arg(&disks[0]).arg(LARGE_SYSTEM_DISK)).await?;
+        }
+        if role == Role::OldNode {
+            let add = r#"mount --mkdir -o loop "$1" "$1.root"; trap 'umount "$1.root"' EXIT
+                cp -a "$2" "$1.root/usr/lib/modules"; depmod --basedir "$1.root" "${2##*/}""#;
+            succeed(
+                Command::new("sh").args(["-ec", add, "sh"]).arg(&disks[0]).arg(artifacts.modules(kernel)?),
+            )
+            .await?;
         }
         let disk_bytes = if let Role::ServerWith { disk_mib } = role { disk_mib << 20 } else { DISK_BYTES };
         disks[1..].iter().try_for_each(|disk| File::create(disk)?.set_len(disk_bytes))?;

@@ -29,6 +29,14 @@
       value: {{ include "rds-csi.storagePorts" . | quote }}
     - name: RDS_CSI_BLOCK_PODS
       value: {{ include "rds-csi.blocksPods" . | quote }}
+    {{- if .Values.node.modprobe }}
+    - name: RDS_CSI_MODULES
+      value: {{ join "," .Values.node.modules | quote }}
+    {{- end }}
+    - name: RDS_CSI_NESTED_PID_NAMESPACE
+      value: {{ .Values.node.nestedPidNamespace | default false | quote }}
+    - name: RDS_CSI_SHUTDOWN_SECONDS
+      value: {{ dig "shutdownSeconds" 30 .Values.node | int | quote }}
     {{- with .Values.node.routedNodes }}
     {{- range . }}
     {{- include "rds-csi.checkAddress" (dict "name" "node.routedNodes" "address" (splitList "/" . | first) "port" "appliance.nvmePort") }}

@@ -64,29 +64,9 @@ spec:
       {{- end }}
       {{- /* Reused values of an earlier release lack the key. */}}
       {{- $hasUdevRule := ne (toJson .Values.node.udevRule) "false" }}
-      {{- if or .Values.node.modprobe $hasUdevRule }}
+      {{- if $hasUdevRule }}
       initContainers:
-        {{- if .Values.node.modprobe }}
-        - name: modprobe
-          image: {{ include "rds-csi.image" . }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          command: [modprobe, --all, {{ join ", " .Values.node.modules }}]
-          securityContext:
-            runAsUser: 0
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
-              add: [SYS_MODULE]
-            {{- include "rds-csi.seLinuxOptions" . | nindent 12 }}
-          resources:
-            {{- toYaml .Values.certificates.resources | nindent 12 }}
-          volumeMounts:
-            - {name: modules, mountPath: /lib/modules, readOnly: true}
-        {{- end }}
-        {{- if $hasUdevRule }}
         {{- include "rds-csi.udevContainer" . | nindent 8 }}
-        {{- end }}
       {{- end }}
       containers:
         {{- include "rds-csi.nodeContainers" . | nindent 8 }}
@@ -103,10 +83,6 @@ spec:
           hostPath: {path: /sys, type: Directory}
         - name: machine-id
           hostPath: {path: /etc/machine-id, type: File}
-        {{- if .Values.node.modprobe }}
-        - name: modules
-          hostPath: {path: /lib/modules, type: Directory}
-        {{- end }}
         {{- if $hasUdevRule }}
         - name: udev-rules
           hostPath: {path: /run/udev/rules.d, type: DirectoryOrCreate}

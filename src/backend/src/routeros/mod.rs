@@ -13,6 +13,7 @@
 //!
 //! - `script`: builds all commands
 //! - `slots`: the names of disks
+//! - `trash`: keeps deleted disks, if their class asks for it
 //! - `crate::ssh`: the connection
 //! - `lookups`: batches concurrent lookups
 //! - `answer`, `parse`: interpret responses
@@ -27,6 +28,7 @@ mod lookups;
 mod parse;
 mod script;
 mod slots;
+mod trash;
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -343,6 +345,38 @@ impl RouterOs {
         }
     }
 
+    /// See [`Volumes::remove_unneeded`].
+    async fn remove_while(
+        &self,
+        volume: &VolumeId,
+        directory: &AppliancePath,
+        is_unneeded: IsUnneeded<'_>,
+    ) -> Result<(), BackendError> {
+        let location = Location::new(volume, directory);
+        let judge = |found: &Found| match &found.presence {
+            Presence::Absent => Verdict::Done,
+            Presence::FileOnly => Verdict::NotYet,
+            Presence::Disk(disk) if disk.file_path == location.path => Verdict::NotYet,
+            Presence::Disk(disk) => Verdict::Conflict(format!(
+                "the disk of {volume} has the file {}, not {}",
+                disk.file_path, location.path
+            )),
+        };
+        let change = Change {
+            location: &location,
+            description: format!("the removal of {}", location.path),
+            script: |number| {
+                if !is_unneeded() {
+                    return Err(BackendError::conflict(format!(
+                        "{volume} is needed again; it was not removed"
+                    )));
+                }
+                Ok(script::remove(&self.settings.fence, number, &location))
+            },
+        };
+        self.change(change, judge).await.map(drop)
+    }
+
     /// Waits for this change's turn. Times out only if no other change gets a response in the meantime.
     async fn wait_for_turn(&self) -> Result<MutexGuard<'_, Option<Instant>>, BackendError> {
         let mut turn = pin!(self.changes.turn.lock());
@@ -385,7 +419,7 @@ impl From<RouterOs> for Backend {
         let client = Arc::new(client);
         let exports =
             if client.settings.restrict_hosts { Exports::Restricted(client.clone()) } else { Exports::Open };
-        Self { exports, ownership: Some(client.clone()), ..Self::basic(client) }
+        Self { exports, ownership: Some(client.clone()), trash: Some(client.clone()), ..Self::basic(client) }
     }
 }
 
@@ -458,12 +492,17 @@ impl Ownership for RouterOs {
 #[async_trait]
 impl Volumes for RouterOs {
     async fn presence(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<Presence, BackendError> {
-        Ok(self.look_up(&Location::new(volume, directory)).await?.presence)
+        let found = self.look_up(&Location::new(volume, directory)).await?;
+        if found.mark.is_some() {
+            return Err(BackendError::conflict(trash::in_trash_message(volume)));
+        }
+        Ok(found.presence)
     }
 
     async fn create(&self, spec: &DiskSpec) -> Result<(), BackendError> {
         let location = Location::from(spec);
         let judge = |found: &Found| match &found.presence {
+            _ if found.mark.is_some() => Verdict::Conflict(trash::in_trash_message(&spec.volume)),
             Presence::Absent | Presence::FileOnly => Verdict::NotYet,
             Presence::Disk(disk) => match disk.conflict_with(spec) {
                 Some(reason) => Verdict::Conflict(reason),
@@ -492,6 +531,7 @@ impl Volumes for RouterOs {
     async fn export(&self, spec: &DiskSpec) -> Result<(), BackendError> {
         let location = Location::from(spec);
         let judge = |found: &Found| match &found.presence {
+            _ if found.mark.is_some() => Verdict::Conflict(trash::in_trash_message(&spec.volume)),
             Presence::Absent | Presence::FileOnly => {
                 Verdict::Conflict(missing_disk_message(&spec.volume, &location.path, &found.presence))
             }
@@ -516,6 +556,7 @@ impl Volumes for RouterOs {
     async fn resize(&self, spec: &DiskSpec) -> Result<(), BackendError> {
         let location = Location::from(spec);
         let judge = |found: &Found| match &found.presence {
+            _ if found.mark.is_some() => Verdict::Conflict(trash::in_trash_message(&spec.volume)),
             Presence::Absent | Presence::FileOnly => {
                 Verdict::Conflict(missing_disk_message(&spec.volume, &location.path, &found.presence))
             }
@@ -537,38 +578,23 @@ impl Volumes for RouterOs {
         self.change_if_allowed(change, judge).await
     }
 
+    async fn remove(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<(), BackendError> {
+        self.remove_while(volume, directory, &|| true).await
+    }
+
     async fn remove_unneeded(
         &self,
         volume: &VolumeId,
         directory: &AppliancePath,
         is_unneeded: IsUnneeded<'_>,
     ) -> Result<(), BackendError> {
-        let location = Location::new(volume, directory);
-        let judge = |found: &Found| match &found.presence {
-            Presence::Absent => Verdict::Done,
-            Presence::FileOnly => Verdict::NotYet,
-            Presence::Disk(disk) if disk.file_path == location.path => Verdict::NotYet,
-            Presence::Disk(disk) => Verdict::Conflict(format!(
-                "the disk of {volume} has the file {}, not {}",
-                disk.file_path, location.path
-            )),
-        };
-        let change = Change {
-            location: &location,
-            description: format!("the removal of {}", location.path),
-            script: |number| {
-                if !is_unneeded() {
-                    return Err(BackendError::conflict(format!(
-                        "{volume} is needed again; it was not removed"
-                    )));
-                }
-                Ok(script::remove(&self.settings.fence, number, &location))
-            },
-        };
-        self.change(change, judge).await.map(drop)
+        self.require_no_entry(volume).await?;
+        self.remove_while(volume, directory, is_unneeded).await
     }
 
     async fn undo_create(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<(), BackendError> {
+        // An entry of the trash has no export either.
+        self.require_no_entry(volume).await?;
         let location = Location::new(volume, directory);
         let judge = |found: &Found| match check_undo(volume, directory, &found.presence) {
             Err(refusal) => Verdict::Conflict(refusal.to_string()),
@@ -607,6 +633,7 @@ impl HostLists for RouterOs {
         let hosts = hosts.iter().map(Nqn::as_str).collect::<Vec<_>>().join(",");
         let location = Location::from(spec);
         let judge = |found: &Found| match &found.presence {
+            _ if found.mark.is_some() => Verdict::Conflict(trash::in_trash_message(&spec.volume)),
             Presence::Absent | Presence::FileOnly => {
                 Verdict::Conflict(missing_disk_message(&spec.volume, &location.path, &found.presence))
             }

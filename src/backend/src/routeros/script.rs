@@ -13,6 +13,7 @@ use types::{AppliancePath, VolumeId};
 
 use super::FenceName;
 use super::slots::{long_slot, short_slot, slot_for_new_disk};
+use super::trash::{MARK_WORD, Mark, label_prefix};
 use crate::{Claim, DiskSpec, FenceNumber, PoolIdentity, file_path};
 
 /// The end marker: what a successful change prints last.
@@ -88,8 +89,10 @@ pub(super) enum Query<'a> {
     OurDisks,
     /// Files and disks whose path contains the directory's name.
     FilesIn(&'a AppliancePath),
-    /// The pool that contains a directory.
+    /// The pool that contains a directory, and the disks in the trash.
     Pool(&'a AppliancePath),
+    /// The labels of the trash, and the disks that may be its entries.
+    Trash { label_prefix: &'a str, only: Option<&'a VolumeId> },
 }
 
 impl Query<'_> {
@@ -106,7 +109,17 @@ impl Query<'_> {
                 let files = files(&format!("name~\"{name}/\""));
                 format!("{{ {files}; {} }}", disks(&format!("file-path~\"{name}/\"")))
             }
-            Query::Pool(directory) => disks(&format!("mount-point=\"{}\"", mount_point(directory))),
+            Query::Pool(directory) => disks(&format!(
+                "mount-point=\"{}\" or nvme-tcp-server-nqn~\"{MARK_WORD}\"",
+                mount_point(directory)
+            )),
+            Query::Trash { label_prefix, only } => {
+                let name = only.map_or(VolumeId::PREFIX, VolumeId::as_str);
+                let labels = list(&format!(
+                    "/system script print detail as-value where name~\"{label_prefix}{name}\""
+                ));
+                format!("{{ {labels}; {} }}", disks(&format!("file-path~\"/{name}\"")))
+            }
         }
     }
 }
@@ -261,19 +274,87 @@ pub(super) fn undo_create(fence: &FenceName, number: FenceNumber, location: &Loc
 }
 
 fn remove_disks(fence: &FenceName, number: FenceNumber, location: &Location, filters: [String; 2]) -> String {
+    fenced(fence, number, location, &removal(location, filters))
+}
+
+fn removal(location: &Location, filters: [String; 2]) -> String {
     let [short, long] = filters.map(|own| {
         format!(":if ([:len [/disk find where {own}]] > 0) do={{ /disk remove [find where {own}] }}")
     });
+    format!(
+        "{short}; {long}; :if ([:len [/disk find where {any}]] = 0) do={{ \
+         :if ([:len [/file find where {file}]] > 0) do={{ /file remove [find where {file}] }} }}",
+        any = location.any_disk_filter(),
+        file = location.file_filter(),
+    )
+}
+
+/// Finds the script object with the label of an entry of the trash.
+fn label_object(fence: &FenceName, volume: &VolumeId) -> String {
+    format!("where name=\"{}{volume}\"", label_prefix(fence))
+}
+
+/// Adds an empty label, unless the entry has one.
+fn add_label(fence: &FenceName, volume: &VolumeId) -> String {
+    format!(
+        ":if ([:len [/system script find {}]] = 0) do={{ /system script add name=\"{}{volume}\" source=\"\" }}",
+        label_object(fence, volume),
+        label_prefix(fence)
+    )
+}
+
+fn remove_label(fence: &FenceName, volume: &VolumeId) -> String {
+    let object = label_object(fence, volume);
+    format!(":if ([:len [/system script find {object}]] > 0) do={{ /system script remove [find {object}] }}")
+}
+
+/// Stores the label, which has only hexadecimal digits. Then ends the export and marks the disk, in one command.
+pub(super) fn discard(
+    fence: &FenceName,
+    number: FenceNumber,
+    location: &Location,
+    mark: &Mark,
+    label: &str,
+) -> String {
+    let (add, object) = (add_label(fence, &location.volume), label_object(fence, &location.volume));
+    let [short, long] = location
+        .own_disk_filters()
+        .map(|own| set(&own, &format!("nvme-tcp-export=no nvme-tcp-server-nqn=\"{mark}\"")));
     fenced(
         fence,
         number,
         location,
-        &format!(
-            "{short}; {long}; :if ([:len [/disk find where {any}]] = 0) do={{ \
-             :if ([:len [/file find where {file}]] > 0) do={{ /file remove [find where {file}] }} }}",
-            any = location.any_disk_filter(),
-            file = location.file_filter(),
-        ),
+        &format!("{add}; /system script set [find {object}] source=\"{label}\"; {short}; {long}"),
+    )
+}
+
+fn marked_disk_filters(location: &Location, mark: &Mark) -> [String; 2] {
+    location.own_disk_filters().map(|own| format!("{own} and nvme-tcp-server-nqn=\"{mark}\""))
+}
+
+/// Exports the disk with this mark again. Its label keeps it from the removal of orphans.
+pub(super) fn undelete(fence: &FenceName, spec: &DiskSpec, mark: &Mark) -> String {
+    let [short, long] =
+        marked_disk_filters(&Location::from(spec), mark).map(|own| set(&own, &export_properties(spec)));
+    format!("{}; {short}; {long}; :put \"{DONE}\"", add_label(fence, &spec.volume))
+}
+
+/// Removes the disk with this mark and its file, and then its label.
+pub(super) fn purge(fence: &FenceName, location: &Location, mark: &Mark) -> String {
+    format!(
+        "{}; :if ([:len [/disk find where {}]] = 0) do={{ {} }}; :put \"{DONE}\"",
+        removal(location, marked_disk_filters(location, mark)),
+        location.any_disk_filter(),
+        remove_label(fence, &location.volume)
+    )
+}
+
+/// Removes the label of a volume that has come back.
+pub(super) fn forget(fence: &FenceName, volume: &VolumeId) -> String {
+    format!(
+        ":if ([:len [/disk find where file-path~\"/{volume}\" and nvme-tcp-server-nqn~\"{MARK_WORD}\"]] = 0) do={{ {} }}; \
+         :put \"{DONE}\"",
+        remove_label(fence, volume)
     )
 }
 

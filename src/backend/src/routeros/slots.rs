@@ -3,6 +3,7 @@
 use types::VolumeId;
 use uuid::Uuid;
 
+use super::trash::Mark;
 use crate::{DiskSpec, Presence, parse_driver_volume, volume_of_file_name};
 
 /// Namespace of the version 5 UUIDs for the slots of volume IDs other than `pvc-<uuid>`.
@@ -14,6 +15,8 @@ pub(crate) struct Found {
     pub(crate) presence: Presence,
     /// The host NQNs that may connect to the disk, as the appliance prints them; empty allows any host.
     pub(crate) allowed_hosts: String,
+    /// Present while the disk is in the trash.
+    pub(crate) mark: Option<Mark>,
 }
 
 /// The slot of new disks: the 32 digits of a UUID. Some releases of RouterOS refuse or truncate longer slots.

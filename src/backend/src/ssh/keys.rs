@@ -62,6 +62,7 @@ pub(crate) fn signature_algorithms(key: &PublicKey) -> Vec<Algorithm> {
 /// Reads the driver's private key. RSA keys are rejected: the timing of a signature can reveal the key.
 pub(crate) fn private_key(path: &Path) -> Result<PrivateKey, String> {
     let text = text::read_text(path).map_err(|error| error.to_string())?;
+    let text = String::from_iter(text.lines().flat_map(|line| [line.trim(), "\n"]));
     let key = decode_secret_key(&text, None).map_err(|error| {
         if matches!(error, russh::keys::Error::KeyIsEncrypted) {
             "the key has a passphrase: the driver needs a key without one".to_owned()

@@ -9,6 +9,7 @@ mod connections;
 mod fence;
 #[path = "../support/mod.rs"]
 mod support;
+mod trash;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -113,7 +113,8 @@ impl ControllerService {
             let beside = self.beside(source, class, wanted, deadline).await?;
             pools.keep(COPY_STAYS, |one| one.name == beside.name);
         }
-        pools.narrow("no Linux server", |one| check_abilities(one, wanted))?;
+        let version = self.replica.read_local(State::cluster_version);
+        pools.narrow("no Linux server", |one| check_abilities(one, wanted, version))?;
         pools.narrow("not reached from the claim's node", |one| Ok(one.topology.check(requirement)?))?;
         if earlier.is_none() {
             // A backup tool reads snapshots through such volumes, and they take no space.
@@ -269,16 +270,24 @@ fn check_is_open(appliance: &Appliance) -> Result<(), Status> {
     )))
 }
 
-fn check_abilities(appliance: &Appliance, wanted: &parse::CreateVolume) -> Result<(), Status> {
+fn check_abilities(appliance: &Appliance, wanted: &parse::CreateVolume, version: u32) -> Result<(), Status> {
     let backend = appliance.backend();
     if wanted.source.is_some() && backend.copies.is_none() {
         let why = appliance.about(CANNOT_COPY.to_owned());
         return Err(Status::invalid_argument(format!("volume_content_source: is not supported: {why}")));
     }
-    if wanted.parameters.trash_seconds > Some(0) && backend.trash.is_none() {
-        return Err(Status::invalid_argument(
-            "parameters[trashSeconds]: needs a Linux server; RouterOS deletes at once",
-        ));
+    if wanted.parameters.trash_seconds > Some(0) {
+        let Some(trash) = &backend.trash else {
+            return Err(Status::invalid_argument(
+                "parameters[trashSeconds]: the pool has no trash, and deletes at once",
+            ));
+        };
+        // A leader of release 0.4.0 would delete the volume at once.
+        if trash.is_optional() && version < state_machine::REPLACEMENT_VERSION {
+            return Err(Status::failed_precondition(
+                "parameters[trashSeconds]: on RouterOS, it needs the upgrade of all controllers to be finished",
+            ));
+        }
     }
     if wanted.parameters.is_preallocated && !backend.is_thin {
         return Err(Status::invalid_argument("parameters[preallocated]: needs a Linux server"));

@@ -1,7 +1,7 @@
 //! Deleted volumes and snapshots, for operators. Only the servers know their trash, so it outlives the ledger.
 //!
 //! An undeletion makes the volume on its server, and then imports it. In between it is an orphan, whose removal would only put it
-//! back into the trash.
+//! back into the trash, or is refused.
 
 use backend::{BackendError, Claimant, EntryKind, MAX_LABEL_BYTES, TrashEntry, snapshot_of_entry};
 use csi::parse::ClassParameters;
@@ -23,7 +23,8 @@ use crate::pools::executor::{StepRunner, once_listed};
 impl ControllerService {
     /// The PersistentVolume exists until the deletion has succeeded. Without it, the volume is kept without its names.
     pub(super) async fn former_claim(&self, id: &VolumeId) -> Option<Box<FormerClaim>> {
-        let has_trash = self.appliance_of(id).ok()??.backend().trash.is_some();
+        let seconds = self.replica.read_local(|ledger| ledger.volume(id)?.parameters.trash_seconds);
+        let has_trash = self.appliance_of(id).ok()??.backend().trash_for(seconds).is_some();
         if !has_trash || self.replica.read_local(State::cluster_version) < TRASH_VERSION {
             return None;
         }
@@ -150,9 +151,9 @@ impl ControllerService {
         let runner = StepRunner { backend: backend.clone(), nqn_prefix: self.nqn_prefix.clone() };
         backend.require_trash()?.undelete(claimant, &runner.disk_of_volume(volume)?).await?;
         // An orphan has no label that would say so. The options of `mkfs` fit only the file system that they came with.
-        if volume.parameters.mkfs_options.is_none() {
+        if let Some(copies) = backend.copies.as_ref().filter(|_| volume.parameters.mkfs_options.is_none()) {
             let image = CopySource { volume: volume.id.clone(), snapshot: None };
-            let found = backend.require_copies()?.file_system_of(&image).await?;
+            let found = copies.file_system_of(&image).await?;
             volume.parameters.fs_type = found.unwrap_or(volume.parameters.fs_type);
         }
         Ok(())
@@ -232,7 +233,7 @@ pub(super) fn former_ids_of(entry: &TrashEntry) -> Vec<VolumeId> {
         return Vec::new();
     }
     let mut ids = label_of(entry).map(|label| label.former_ids).unwrap_or_default();
-    ids.extend(entry.former.as_ref().map(|(id, _)| id.clone()));
+    ids.extend(entry.former.as_ref().map(|(id, _)| id.clone()).filter(|id| *id != entry.id));
     ids.split_off(ids.len().saturating_sub(state_machine::MAX_FORMER_IDS))
 }
 

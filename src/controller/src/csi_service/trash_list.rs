@@ -29,6 +29,9 @@ impl ControllerService {
         let (answers, mut reply) = (join_all(asked).await, v1::ListTrashReply::default());
         for (one, answer) in appliances.iter().zip(answers) {
             match answer.unwrap_or_else(|_| Err(BackendError::unavailable("no answer in time"))) {
+                Ok(entries) if entries.is_empty() && one.backend().trash_for(None).is_none() => {
+                    reply.without_trash.push(one.name.to_string());
+                }
                 Ok(entries) => reply.entries.extend(entries.iter().map(|entry| message(entry, &one.name))),
                 Err(BackendError::Rejected { .. }) => reply.without_trash.push(one.name.to_string()),
                 Err(error) => drop(reply.problems.insert(one.name.to_string(), error.to_string())),

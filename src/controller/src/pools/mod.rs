@@ -8,7 +8,7 @@
 //! - `versions`: the versions of the program on their servers
 //! - `appliance`, `export_check`: what requests ask an appliance
 //! - `ownership`: whether this cluster may change the pool
-//! - `executor`, `comparison`, `orphans`, `admission`: the leader's tasks on each appliance
+//! - `executor`, `comparison`, `orphans`, `admission`, `expiry`: the leader's tasks on each appliance
 //! - `problems`: their failures, as the ledger stores them
 
 pub(crate) mod admission;
@@ -17,6 +17,7 @@ pub(crate) mod choices;
 pub(crate) mod comparison;
 mod early_removals;
 pub(crate) mod executor;
+pub(crate) mod expiry;
 pub(crate) mod export_check;
 pub(crate) mod forecast;
 pub(crate) mod monitor;

@@ -64,6 +64,7 @@ impl Planner<'_> {
             let (id, generation) = (volume.id.clone(), volume.generation);
             match backend.volumes.presence(&id, &volume.parameters.volume_path).await {
                 Ok(Presence::Absent) => {}
+                Err(BackendError::Conflict { .. }) if is_in_trash(backend, &id).await? => {}
                 Ok(Presence::FileOnly | Presence::Disk(_))
                 | Err(BackendError::Conflict { .. } | BackendError::Rejected { .. }) => continue,
                 Err(error) => return Err(error),
@@ -106,4 +107,10 @@ impl Planner<'_> {
         let (verdict, appliance) = (verdict.to_owned(), self.appliance.to_string());
         TakeInRow { volume_id, verdict, size_bytes, appliance, ..TakeInRow::default() }
     }
+}
+
+/// On RouterOS, an entry has the ID of its volume.
+async fn is_in_trash(backend: &Backend, id: &state_machine::VolumeId) -> Result<bool, BackendError> {
+    let Some(trash) = backend.trash.as_ref().filter(|trash| trash.is_optional()) else { return Ok(false) };
+    Ok(trash.entries(Some(id)).await?.iter().any(|entry| entry.left.is_some()))
 }

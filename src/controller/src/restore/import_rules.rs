@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 use backend::{Disk, ExportId, ExportReport, file_path};
 use csi::context::{VolumeContext, class_parameters};
 use csi::parse::{ClassDefaults, ClassParameters};
-use observer::quantity_bytes;
 use state_machine::{
     AccessMode, AccessType, Attachment, AttachmentMode, AttachmentPhase, ByteSize, Connection, FsType,
     Generation, HostAddress, Migration, MigrationId, MigrationPhase, NodeId, Nqn, State, Volume, VolumeId,
@@ -256,7 +255,7 @@ impl Facts<'_> {
         let differs = |kubernetes: &str| {
             format!("its size in bytes: the pool has {found}, the PersistentVolume {kubernetes}")
         };
-        match quantity_bytes(capacity) {
+        match text::units::quantity(capacity) {
             None => row.reasons.push(differs(&format!("{capacity:?}"))),
             Some(bytes) if bytes == found => {}
             // Such an expansion can take hours, and Kubernetes learns the size only at its end.

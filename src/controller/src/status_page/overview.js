@@ -59,7 +59,7 @@ function describeOvercommit({ free_bytes, writable_bytes }) {
 
 /** @type {(space: any) => string} */
 function describeTrash({ trash_volumes: count, trash_bytes: bytes, trash_held_bytes: held }) {
-  if (count === null) return "It has no trash: a deletion is final.";
+  if (count === null) return "It has no trash: a deletion is final, unless a class on RouterOS has trashSeconds.";
   if (count === 0) return "The trash is empty.";
   const content = `The trash has ${counted(count, "item")} with ${size(bytes)}`;
   return held ? `${content}, of which ${size(held)} is held and not free.` : `${content}, which counts as free.`;

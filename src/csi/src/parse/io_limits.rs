@@ -10,16 +10,6 @@ use super::parameters::{SIDECAR_PREFIX, keys};
 
 /// CSI lets an absent key change nothing, so the removal of a limit needs a word.
 const UNLIMITED: &str = "unlimited";
-/// As in Kubernetes' quantities.
-const UNITS: [(&str, u64); 7] = [
-    ("", 1),
-    ("k", 1_000),
-    ("M", 1_000_000),
-    ("G", 1_000_000_000),
-    ("Ki", 1 << 10),
-    ("Mi", 1 << 20),
-    ("Gi", 1 << 30),
-];
 
 /// `None` for no limit.
 pub(super) fn rate(field: &str, limit: IoLimit, text: &str) -> Result<Option<u64>, RequestError> {
@@ -30,17 +20,11 @@ pub(super) fn rate(field: &str, limit: IoLimit, text: &str) -> Result<Option<u64
         IoLimit::ReadIops | IoLimit::WriteIops => (10..=10_000_000_u64, "10 to 10M"),
         IoLimit::ReadBytes | IoLimit::WriteBytes => ((64 << 10)..=(100_u64 << 30), "64Ki to 100Gi"),
     };
-    quantity(text).filter(|rate| range.contains(rate)).map(Some).ok_or_else(|| {
+    text::units::parse_size(text).filter(|rate| range.contains(rate)).map(Some).ok_or_else(|| {
         let text = quoted(text);
-        let problem = format!("is {text}; use {UNLIMITED}, or {described} as a whole number, alone or with k, M, G, Ki, Mi or Gi");
+        let problem = format!("is {text}; use {UNLIMITED}, or {described} as a number, alone or with a unit such as k, M, Mi or MiB");
         RequestError::invalid(field, problem)
     })
-}
-
-fn quantity(text: &str) -> Option<u64> {
-    let (digits, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
-    let (_, factor) = UNITS.into_iter().find(|(name, _)| *name == unit)?;
-    digits.parse::<u64>().ok()?.checked_mul(factor)
 }
 
 pub(super) fn mutable_parameters(map: &BTreeMap<String, String>) -> Result<IoLimitChanges, RequestError> {
@@ -78,6 +62,11 @@ mod tests {
         assert_eq!(parse("readIops", "10"), Ok(vec![Some(10)]));
         assert_eq!(parse("writeIops", "5k"), Ok(vec![Some(5_000)]));
         assert_eq!(parse("readBytesPerSecond", "100Gi"), Ok(vec![Some(100 << 30)]));
+        for (text, rate) in
+            [("1.5Gi", 3 << 29), ("5e7", 50_000_000), ("50MiB", 50 << 20), ("50MB", 50_000_000)]
+        {
+            assert_eq!(parse("readBytesPerSecond", text), Ok(vec![Some(rate)]));
+        }
         assert_eq!(parse("writeBytesPerSecond", "unlimited"), Ok(vec![None]));
         assert_eq!(parse("csi.storage.k8s.io/pvc/name", "data"), Ok(Vec::new()));
     }
@@ -85,8 +74,8 @@ mod tests {
     #[test]
     fn a_mistake_names_its_field() {
         for (key, values, words) in [
-            ("readIops", "|0|-50|+50|9|11M|50 |1.5k|max|é", "10 to 10M"),
-            ("writeBytesPerSecond", "0|100|101Gi|10MB|10m|Mi|18446744073709551615Gi", "64Ki to 100Gi"),
+            ("readIops", "|0|-50|+50|9|11M|50 |1.5.1k|max|é", "10 to 10M"),
+            ("writeBytesPerSecond", "0|100|101Gi|10MX|10m|Mi|18446744073709551615Gi", "64Ki to 100Gi"),
             ("iops", "100", "is not a parameter"),
             ("fsType", "xfs", "cannot be changed"),
             ("pools", "fast", "cannot be changed"),

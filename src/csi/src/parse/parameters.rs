@@ -50,6 +50,9 @@ pub(crate) mod keys {
     pub(crate) const POOLS: &str = "pools";
     pub(crate) const POOL_SELECTOR: &str = "poolSelector";
 
+    /// The class in that driver's README has these. It never used the last two; here, the pool's settings decide all three.
+    pub(crate) const OF_GO_DRIVER: [&str; 3] = ["rdsAddress", "sshPort", "nqnPrefix"];
+
     pub(crate) const ALL: [&str; 19] = [
         VOLUME_PATH,
         NVME_ADDRESS,
@@ -145,7 +148,12 @@ impl ClassParameters {
                     .map_err(|problem| RequestError::invalid(format!("{field}[{key}]"), problem))?;
             }
             let is_choice = [keys::POOLS, keys::POOL_SELECTOR].contains(&key.as_str());
-            if is_choice || key.starts_with(SIDECAR_PREFIX) || parameters.set(field, key, value)? {
+            let is_of_go_driver = keys::OF_GO_DRIVER.contains(&key.as_str());
+            if is_choice
+                || is_of_go_driver
+                || key.starts_with(SIDECAR_PREFIX)
+                || parameters.set(field, key, value)?
+            {
                 continue;
             }
             let problem = format!(

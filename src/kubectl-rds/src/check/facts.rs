@@ -17,7 +17,8 @@ use super::settings::{Appliance, Settings, is_selected};
 use crate::json::partial;
 use crate::kubectl::{Kubectl, OF_DRIVER};
 use crate::objects::{
-    CdiStatus, Node, Object, PersistentVolume, StorageClass, Taint, Toleration, Unread, Vmi, VolumeAttachment,
+    CdiStatus, Node, Object, PersistentVolume, Pod, SNAPSHOT_CONTENTS, SnapshotContent, StorageClass, Taint,
+    Toleration, Unread, Vmi, VolumeAttachment,
 };
 use crate::{DEFAULT_APPLIANCE, DRIVER, pair};
 
@@ -80,6 +81,8 @@ pub(super) struct Facts {
     /// Those that run.
     pub(super) cdi_versions: Known<Vec<String>>,
     pub(super) persistent_volumes: Known<Vec<PersistentVolume>>,
+    /// The names of the driver's VolumeSnapshotContents. They are listed only while it has no node plugins.
+    pub(super) snapshots: Known<Vec<String>>,
     /// That of `raftData.storageClassName`; empty if there is no such class.
     pub(super) ledger_provisioner: Known<String>,
     /// The VirtualMachineInstances. They are listed only if there is a pair.
@@ -106,6 +109,16 @@ pub(super) struct Installation {
     pub(super) orphans: Option<ListOrphansReply>,
     /// The names of the PersistentVolumes that are attached.
     pub(super) attached: Known<BTreeSet<String>>,
+    /// Why the API server does not reach the webhooks' port. `None` if they are off, or no controller is ready.
+    pub(super) webhook: Option<Known<Option<String>>>,
+}
+
+/// Where nodes reach a controller.
+#[derive(Debug)]
+pub(super) struct Gateway {
+    pub(super) pod: String,
+    pub(super) address: String,
+    pub(super) port: u64,
 }
 
 fn known<T>(result: Result<T>) -> Known<T> {
@@ -136,6 +149,18 @@ impl Installation {
     pub(super) fn leader_reaches(&self, appliance: &str) -> bool {
         self.appliances.iter().any(|name| name == appliance)
             && self.orphans.as_ref().is_some_and(|reply| !reply.problems.contains_key(appliance))
+    }
+
+    /// Those of the controllers that are ready.
+    pub(super) fn gateways(&self) -> Vec<Gateway> {
+        let gateway = |pod: &Pod| {
+            let port = port_of(pod, "gateway")?;
+            Some(Gateway { pod: pod.name().to_owned(), address: pod.status.pod_ip.clone(), port })
+        };
+        of_component(&self.objects.pods, CONTROLLER)
+            .filter(|pod| pod.is_ready())
+            .filter_map(gateway)
+            .collect()
     }
 
     /// From `ctl status`.
@@ -173,8 +198,34 @@ impl Installation {
             Ok(_) | Err(_) => None,
         };
         let appliances = settings.appliances.iter().map(|one| one.name.clone()).collect();
-        Ok(Some((Self { objects, status, appliances, orphans, attached }, settings)))
+        let webhook = settings.kubevirt_namespace.as_ref().and_then(|_| try_webhooks(kubectl, &objects));
+        Ok(Some((Self { objects, status, appliances, orphans, attached, webhook }, settings)))
     }
+}
+
+fn port_of(pod: &Pod, name: &str) -> Option<u64> {
+    let mut ports = pod.spec.containers.iter().flat_map(|container| &container.ports);
+    ports.find(|port| port.name == name).map(|port| port.container_port)
+}
+
+/// Through the API server's proxy, which takes the way of a webhook's call. Any answer of a controller is a success.
+fn try_webhooks(kubectl: &Kubectl, objects: &Manifests) -> Option<Known<Option<String>>> {
+    let ready = of_component(&objects.pods, CONTROLLER).filter(|pod| pod.is_ready());
+    let ask = |pod: &Pod| {
+        let (namespace, name, port) = (pod.namespace(), pod.name(), port_of(pod, "webhook")?);
+        let path = format!("--raw=/api/v1/namespaces/{namespace}/pods/https:{name}:{port}/proxy/");
+        let Err(error) = kubectl.run(&["get", &path, "--request-timeout=15s"]) else { return Some(Ok(None)) };
+        let error = format!("{error:#}");
+        let has_any = |words: &[&str]| words.iter().any(|word| error.contains(word));
+        Some(if has_any(&["(NotFound)", "(MethodNotAllowed)"]) {
+            Ok(None)
+        } else if has_any(&["error trying to reach", "ServiceUnavailable", "Timeout", "deadline exceeded"]) {
+            Ok(Some(format!("{name}: {}", error.lines().last().unwrap_or_default())))
+        } else {
+            Err(error.into())
+        })
+    };
+    ready.filter_map(ask).reduce(|first, next| if first == Ok(None) { next } else { first })
 }
 
 impl Facts {
@@ -197,6 +248,10 @@ impl Facts {
         let kubevirts = all_of::<Object>(kubectl, &crds, KUBEVIRT_CRD);
         let cdis = all_of::<Object<Unread, CdiStatus>>(kubectl, &crds, CDI_CRD);
         let vmis = if settings.has_pair() { all_of(kubectl, &crds, VMI_CRD) } else { Ok(Vec::new()) };
+        let has_plugins = installation.as_ref().is_some_and(|one| !one.objects.daemon_sets.is_empty());
+        let snapshots: Known<Vec<SnapshotContent>> =
+            if has_plugins { Ok(Vec::new()) } else { all_of(kubectl, &crds, SNAPSHOT_CONTENTS) };
+        let own_name = |one: SnapshotContent| (one.spec.driver == DRIVER).then_some(one.metadata.name);
         let ledger_class = match settings.ledger_class.as_str() {
             "" => Ok(None),
             name => known(kubectl.get::<StorageClass>(&["storageclass", "--", name])),
@@ -205,6 +260,7 @@ impl Facts {
             settings,
             ledger_provisioner: ledger_class.map(|class| class.unwrap_or_default().provisioner),
             vmis,
+            snapshots: snapshots.map(|all| all.into_iter().filter_map(own_name).collect()),
             cdi_versions: cdis.map(|all| all.into_iter().map(|one| one.status.observed_version).collect()),
             version: known(version).map(|version| version.git_version),
             nodes,
@@ -243,12 +299,14 @@ impl Facts {
         };
         let nodes = Vec::from_iter(self.nodes.iter().filter(has_role).filter(|node| node.is_ready()));
         let (mut on_hosts, mut in_pods) = (BTreeMap::<String, Known<Answer>>::new(), BTreeMap::new());
+        let gateways = self.installation.as_ref().map(Installation::gateways).unwrap_or_default();
         let rounds = self.settings.appliances.chunks(appliances_per_probe(&self.settings));
         for (round, appliances) in rounds.enumerate() {
             let on_host = |node: &&Node| {
                 let ledger = ledgers.get(node.name()).map(String::as_str);
                 let has_failed = on_hosts.get(node.name()).is_some_and(Result::is_err);
-                (!has_failed).then(|| Probe::on_host(node, &self.settings, appliances, ledger))
+                let gateways = if round == 0 { &gateways[..] } else { &[] };
+                (!has_failed).then(|| Probe::on_host(node, &self.settings, appliances, gateways, ledger))
             };
             let probes = Vec::from_iter(nodes.iter().filter_map(on_host));
             run(probes, &mut on_hosts);

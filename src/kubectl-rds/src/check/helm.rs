@@ -153,17 +153,23 @@ fn values_of(installed: &Settings) -> Value {
     let mut values = json!({
         "topology": topology,
         "controller": {
-            "replicas": installed.replicas, "raft": {"electionMinMs": installed.election_min_ms},
+            "replicas": installed.replicas,
+            "raft": {"heartbeatMs": installed.heartbeat_ms, "electionMinMs": installed.election_min_ms, "electionMaxMs": installed.election_max_ms},
             "nodeSelector": installed.controller_selector, "tolerations": installed.controller_tolerations,
         },
         "raftData": {"storageClassName": installed.ledger_class, "hostPath": installed.ledger_host_path},
         "node": {
             "kubeletDirectory": installed.kubelet_directory, "modprobe": installed.modprobe,
             "modules": installed.modules, "nodeSelector": node_selector, "udevRule": installed.udev_rule,
+            "nestedPidNamespace": installed.nested_pid_namespace,
         },
         "hotplug": installed.kubevirt_namespace.as_ref().map_or(json!({"enabled": false}), |name| json!({"kubevirtNamespace": name})),
         "snapshots": {"enabled": installed.snapshots.map_or(json!("auto"), Value::from)},
     });
+    // A release without this value would get the default.
+    if installed.shutdown_seconds > 0 {
+        values["node"]["shutdownSeconds"] = json!(installed.shutdown_seconds);
+    }
     for one in all {
         let section = section_of(&mut values, &one.name);
         *section = json!({

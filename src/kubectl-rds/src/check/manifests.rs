@@ -1,6 +1,6 @@
 //! The chart's objects, installed or rendered, and the documents in them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
@@ -14,6 +14,8 @@ pub(super) struct Manifests {
     pub(super) daemon_sets: Vec<Workload>,
     pub(super) pods: Vec<Pod>,
     pub(super) persistent_volumes: Vec<PersistentVolume>,
+    /// The names of the StorageClasses.
+    pub(super) classes: BTreeSet<String>,
     /// The values that Helm has rendered the objects with; `None` for installed objects.
     pub(super) values: Option<Values>,
 }
@@ -28,6 +30,7 @@ impl Manifests {
                 "DaemonSet" => found.daemon_sets.push(objects::read(object)),
                 "Pod" => found.pods.push(objects::read(object)),
                 "PersistentVolume" => found.persistent_volumes.push(objects::read(object)),
+                "StorageClass" => drop(found.classes.insert(Header::of(&object).metadata.name)),
                 "Values" => found.values = objects::read::<ValuesObject>(object).values,
                 _ => {}
             }
@@ -90,6 +93,6 @@ partial! {
     struct Login { kind: String, address: String, port: u64, user: String, pair: PairConfig }
     struct PairConfig { servers: Vec<String> }
     struct Volumes { nvme_address: String, nvme_port: u64 }
-    struct Timing { election_min_ms: u64 }
+    struct Timing { heartbeat_ms: u64, election_min_ms: u64, election_max_ms: u64 }
     struct Hotplug { kubevirt_namespace: Option<String> }
 }

@@ -13,6 +13,7 @@ mod server_values;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod volume;
 
 use std::path::{Path, PathBuf};
 
@@ -38,6 +39,10 @@ pub(crate) struct Options {
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
 
+    /// End with a real claim of this StorageClass: write it, read it on another node, restore its snapshot, and let CDI import
+    #[arg(long, value_name = "CLASS")]
+    volume: Option<String>,
+
     /// The image of the pods that examine the nodes; it needs busybox, and is as powerful as root on each node
     #[arg(long, default_value = option_env!("RDS_CSI_CHECK_IMAGE").unwrap_or(IMAGE))]
     image: String,
@@ -60,6 +65,7 @@ fn examine(kubectl: &Kubectl, options: &Options) -> Result<Report> {
     // A value of the wrong name or form is reported before the cluster is asked.
     let given =
         has_values.then(|| Given::new(Path::new("helm"), &options.values, &options.set)).transpose()?;
+    options.volume.iter().try_for_each(|class| volume::require_class(kubectl, class))?;
     let mut facts = Facts::of_cluster(kubectl, given.as_ref())?;
     facts.add_probes(kubectl, options);
     let mut report = judge::all(&facts);
@@ -67,6 +73,9 @@ fn examine(kubectl: &Kubectl, options: &Options) -> Result<Report> {
         if let Some(verdict) = server_values::judge(file, &text::read_text(copy.path())?) {
             report.add("server-values", None, None, verdict);
         }
+    }
+    if let Some(class) = &options.volume {
+        volume::try_out(kubectl, options, class, &facts, &mut report);
     }
     Ok(report)
 }

@@ -1,6 +1,6 @@
 //! What `probe.sh` is asked, and what it answers.
 
-use super::facts::Known;
+use super::facts::{Gateway, Known};
 use super::runtime::Runtime;
 use super::settings::{Appliance, Settings};
 use crate::DEFAULT_APPLIANCE;
@@ -53,10 +53,14 @@ impl Probe {
         node: &Node,
         settings: &Settings,
         appliances: &[Appliance],
+        gateways: &[Gateway],
         ledger: Option<&str>,
     ) -> Self {
         let storage = |one: &Appliance| port("storage", one, &one.storage_address, one.nvme_port);
-        let ports: String = appliances.iter().filter(|one| one.serves(node)).map(storage).collect();
+        let mut ports: String = appliances.iter().filter(|one| one.serves(node)).map(storage).collect();
+        ports.extend(
+            gateways.iter().map(|Gateway { pod, address, port }| format!("{pod} {address} {port}\n")),
+        );
         let kubelet =
             [&OTHER_KUBELET_DIRECTORIES[..], &[settings.kubelet_directory.as_str(), "/var/lib/kubelet"]]
                 .concat();

@@ -28,18 +28,23 @@ resolve() {
 on_node() { echo "$ROOT$(resolve "$1")"; }
 
 modules() {
-    index=$(on_node "/lib/modules/$(uname -r)")
+    for directory in /lib /usr/lib /run/booted-system/kernel-modules/lib; do
+        index=$(on_node "$directory/modules/$(uname -r)")
+        [ ! -d "$index" ] || break
+    done
+    [ -d "$index" ] || echo "module-index none"
+    if grep -qsx 1 "$ROOT/proc/sys/kernel/modules_disabled"; then echo "modules-disabled yes"; fi
     for name in $MODULES; do
         file="/$(echo "$name" | sed 's/[-_]/[-_]/g')\.ko"
         if [ -d "$ROOT/sys/module/$(echo "$name" | tr - _)" ] || grep -qsw "$name" "$ROOT/proc/filesystems"; then
             echo "in-kernel $name"
         fi
-        if grep -qs "$file" "$index/modules.builtin"; then
+        if grep -qs "$file" "$(on_node "${index#"$ROOT"}/modules.builtin")"; then
             echo "in-kernel $name"
             echo "indexed $name"
         fi
         # The index can outlast the package.
-        path=$(grep -s "^[^:]*$file" "$index/modules.dep" | head -n 1 | cut -d : -f 1)
+        path=$(grep -s "^[^:]*$file" "$(on_node "${index#"$ROOT"}/modules.dep")" | head -n 1 | cut -d : -f 1)
         if [ -n "$path" ] && { [ -e "$index/$path" ] || [ -L "$index/$path" ]; }; then echo "indexed $name"; fi
     done
 }
@@ -53,6 +58,19 @@ authentication() {
     { zcat "$ROOT/proc/config.gz" || cat "$(on_node "/boot/config-$(uname -r)")"; } 2>/dev/null | awk '
         /^CONFIG_NVME_TCP=/ { known = 1 } /^CONFIG_NVME_(HOST_)?AUTH=/ { found[$0 ~ /HOST/] = 1 } /CONFIG_NVME_HOST_AUTH/ { split_up = 1 }
         END { if (known) print "nvme-authentication", ((split_up ? found[1] : found[0]) ? "yes" : "no") }'
+}
+
+# The node's first process, and its mounts: this pod has them all read-only. Only the kernel's first PID namespace has its threads.
+host() {
+    [ -r "$ROOT/proc/1/comm" ] || return 0
+    echo "init $(cat "$ROOT/proc/1/comm")"
+    grep -qsx kthreadd "$ROOT/proc/2/comm" || echo "pid-namespace nested"
+    [ ! -e "$(on_node /run/dbus/system_bus_socket)" ] || echo "system-bus yes"
+    for path in /sys /dev /run/udev/rules.d; do
+        awk -v path="$path" 'index(path "/", $5 "/") == 1 || $5 == "/" {
+                if (length($5) >= longest) { longest = length($5); options = $6; for (i = 7; $i != "-"; i++); type = $(i + 1) } }
+            END { if (options ~ /^ro/) print "read-only", path; if (path == "/dev" && type) print "dev-type", type }' "$ROOT/proc/1/mountinfo"
+    done
 }
 
 # The ID is confidential, and a digest is enough to compare it.
@@ -187,6 +205,7 @@ for program in awk cat cut grep head mktemp readlink rm sed seq sha256sum sync t
 done
 [ -z "$MODULES" ] || modules
 [ -z "$ROOT" ] || machine_id
+[ -z "$ROOT" ] || host
 [ -z "$ROOT" ] || udev
 [ -z "$ROOT" ] || authentication
 [ -z "$KUBELET" ] || kubelet

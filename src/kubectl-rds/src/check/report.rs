@@ -33,7 +33,7 @@ impl Status {
     }
 
     pub(super) fn with(self, message: impl Into<String>, remedy: impl Into<String>) -> Verdict {
-        Verdict { status: self, message: message.into(), remedy: remedy.into() }
+        Verdict { status: self, message: message.into(), remedy: remedy.into(), value: None }
     }
 }
 
@@ -42,6 +42,14 @@ pub(super) struct Verdict {
     pub(super) status: Status,
     pub(super) message: String,
     pub(super) remedy: String,
+    /// A value of the chart that is the remedy, with its name as for `--set`.
+    value: Option<(&'static str, Value)>,
+}
+
+impl Verdict {
+    pub(super) fn setting(self, name: &'static str, value: impl Into<Value>) -> Self {
+        Self { value: Some((name, value.into())), ..self }
+    }
 }
 
 #[derive(Debug)]
@@ -100,15 +108,38 @@ impl Report {
 
     pub(crate) fn render(&self, format: Format) -> String {
         text::printable(&match format {
-            Format::Table => self.rows.iter().map(Row::lines).collect::<String>() + &self.summary(),
+            Format::Table => {
+                self.rows.iter().map(Row::lines).collect::<String>() + &self.values_to_add() + &self.summary()
+            }
             Format::Json => {
                 let checks = Value::from_iter(self.rows.iter().map(Row::json));
-                format!(
-                    "{:#}\n",
-                    json!({"installed": self.is_installed, "failed": self.has_failed(), "checks": checks})
-                )
+                let mut report =
+                    json!({"installed": self.is_installed, "failed": self.has_failed(), "checks": checks});
+                if let Some(values) = self.values() {
+                    report["values"] = values;
+                }
+                format!("{report:#}\n")
             }
         })
+    }
+
+    /// The remedies that are values of the chart. One on which the nodes disagree is left out.
+    fn values(&self) -> Option<Value> {
+        let all = Vec::from_iter(self.rows.iter().filter_map(|row| row.verdict.value.as_ref()));
+        let mut values = Value::Null;
+        for (name, value) in
+            all.iter().filter(|one| all.iter().all(|other| other.0 != one.0 || other.1 == one.1))
+        {
+            *name.split('.').fold(&mut values, |section, key| &mut section[key]) = value.clone();
+        }
+        (!values.is_null()).then_some(values)
+    }
+
+    fn values_to_add(&self) -> String {
+        let Some(Value::Object(sections)) = self.values() else { return String::new() };
+        // JSON is YAML too.
+        let lines = String::from_iter(sections.iter().map(|(name, section)| format!("{name}: {section}\n")));
+        format!("\nAdd these values, as a further file for --values:\n\n{lines}")
     }
 
     fn summary(&self) -> String {
@@ -130,7 +161,7 @@ impl Report {
 
 impl Row {
     fn lines(&self) -> String {
-        let Verdict { status, message, remedy } = &self.verdict;
+        let Verdict { status, message, remedy, .. } = &self.verdict;
         let nodes = match self.nodes.split_at_checked(NODES_SHOWN) {
             _ if self.nodes.is_empty() => String::new(),
             _ if *status == Status::Ok && self.nodes.len() > 1 => format!("{} nodes: ", self.nodes.len()),
@@ -148,7 +179,7 @@ impl Row {
     }
 
     fn json(&self) -> Value {
-        let Verdict { status, message, remedy } = &self.verdict;
+        let Verdict { status, message, remedy, .. } = &self.verdict;
         let mut row = json!({"check": self.check, "status": status.name(), "nodes": self.nodes, "message": message, "remedy": remedy});
         if let Some(name) = &self.appliance {
             row["appliance"] = json!(name);

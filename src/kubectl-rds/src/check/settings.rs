@@ -1,5 +1,7 @@
 //! The driver's settings that the check needs, from the chart's objects: the installed ones, or those that Helm has rendered.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context, Result};
 
 use super::manifests::{ApplianceConfig, Config, Manifests};
@@ -45,7 +47,9 @@ pub(super) struct Settings {
     /// At least one.
     pub(super) appliances: Vec<Appliance>,
     pub(super) replicas: u64,
+    pub(super) heartbeat_ms: u64,
     pub(super) election_min_ms: u64,
+    pub(super) election_max_ms: u64,
     pub(super) controller_selector: Labels,
     pub(super) controller_tolerations: Vec<Toleration>,
     /// This and the directory are empty unless `raftData.nodes` is given.
@@ -59,8 +63,12 @@ pub(super) struct Settings {
     pub(super) node_affinity: NodeSelector,
     pub(super) kubelet_directory: String,
     pub(super) modprobe: bool,
+    pub(super) nested_pid_namespace: bool,
+    pub(super) shutdown_seconds: u64,
     pub(super) udev_rule: bool,
     pub(super) modules: Vec<String>,
+    /// The names of the StorageClasses, if values were given.
+    pub(super) classes: Option<BTreeSet<String>>,
     /// `None` if the hotplug webhooks are off.
     pub(super) kubevirt_namespace: Option<String>,
     /// `None` for `auto`.
@@ -130,7 +138,9 @@ impl Settings {
         Ok(Self {
             appliances: appliances(&config),
             replicas: controllers.spec.replicas,
+            heartbeat_ms: config.timing.heartbeat_ms,
             election_min_ms: config.timing.election_min_ms,
+            election_max_ms: config.timing.election_max_ms,
             controller_selector: controller.node_selector.clone(),
             controller_tolerations: controller.tolerations.clone(),
             ledger_nodes: ledgers.iter().map(|one| one.node().unwrap_or_default().to_owned()).collect(),
@@ -146,9 +156,14 @@ impl Settings {
                 .required_during_scheduling_ignored_during_execution
                 .clone(),
             kubelet_directory: host_path(plugin, "kubelet"),
-            modprobe: init_container(plugin, "modprobe").is_some(),
+            modprobe: plugins.first().copied().and_then(modules).is_some(),
+            nested_pid_namespace: variable(plugin, "RDS_CSI_NESTED_PID_NAMESPACE") == Some("true"),
+            shutdown_seconds: variable(plugin, "RDS_CSI_SHUTDOWN_SECONDS")
+                .and_then(|text| text.parse().ok())
+                .unwrap_or(0),
+            classes: values.map(|_| objects.classes.clone()),
             udev_rule: init_container(plugin, "udev-rule").is_some(),
-            // Without the init container, no object lists them.
+            // Without node.modprobe, no object lists them.
             modules: values
                 .and_then(|values| values.node.modules.clone())
                 .or_else(|| plugins.iter().copied().find_map(modules))
@@ -203,7 +218,15 @@ fn appliances(config: &Config) -> Vec<Appliance> {
     all
 }
 
+fn variable<'a>(pod: &'a PodSpec, name: &str) -> Option<&'a str> {
+    pod.containers.iter().flat_map(|one| &one.env).find(|one| one.name == name).map(|one| one.value.as_str())
+}
+
+/// Those that the pod loads. Up to 0.4.0, an init container has done that.
 fn modules(plugins: &Workload) -> Option<Vec<String>> {
+    if let Some(names) = variable(&plugins.spec.template.spec, "RDS_CSI_MODULES") {
+        return Some(names.split(',').map(str::to_owned).collect());
+    }
     let command = init_container(&plugins.spec.template.spec, "modprobe")?.command.as_ref()?;
     Some(command.iter().skip(1).filter(|word| !word.starts_with('-')).cloned().collect())
 }

@@ -140,7 +140,9 @@ fn of_successor(
     let handle = &volume.spec.csi.volume_handle;
     let present: Volume = cluster.controller.ctl_strictly(&["volume", CTL_DEADLINE, "--", handle])?;
     let is_in_trash = wanted.entry.left_ms.is_some();
+    // Only RouterOS gives an entry the ID of its volume, and it cannot replace a volume's data.
     if is_in_trash
+        && wanted.entry.former_id != wanted.id()
         && appliance_or_default(&present.appliance) == wanted.appliance()
         && present.size_bytes >= size
     {

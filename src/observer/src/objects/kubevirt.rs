@@ -12,7 +12,6 @@ use crate::facts::{
     Kind, MigrationFact, MigrationPhase, PodOwner, SettingsFact, VmFact, VmiFact, VmiPhase, VmimFact,
 };
 use crate::index::{Change, Index, Table};
-use crate::quantity;
 use crate::reader::{Item, ReadError, is_unused_beside_template};
 
 /// The VMI's name on a virt-launcher pod. An annotation, because a name may be too long for a label.
@@ -280,7 +279,7 @@ struct Storage {
 impl ClaimSize {
     fn bytes(&self) -> Option<u64> {
         let sizes = [&self.capacity, &self.requests];
-        sizes.into_iter().flatten().find_map(|size| quantity::bytes(size.storage.as_deref()?))
+        sizes.into_iter().flatten().find_map(|size| text::units::quantity(size.storage.as_deref()?))
     }
 }
 
@@ -391,7 +390,7 @@ impl Domain {
         let guest = self.memory.as_ref().and_then(|memory| memory.guest.as_deref());
         let requested =
             || self.resources.as_ref().and_then(|r| r.requests.as_ref()).and_then(|r| r.memory.as_deref());
-        quantity::bytes(guest.or_else(requested)?)
+        text::units::quantity(guest.or_else(requested)?)
     }
 }
 

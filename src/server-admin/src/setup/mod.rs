@@ -72,6 +72,9 @@ pub(super) struct SetupArguments {
     /// Also install the newest kernel of Debian's backports, which makes volumes faster. It runs after you have rebooted
     #[arg(long)]
     newest_kernel: bool,
+    /// Let a new pool serve nodes whose kernels have no NVMe authentication, such as Talos. The other nodes still authenticate
+    #[arg(long)]
+    allow_nodes_without_authentication: bool,
     /// Show the plan and the values, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -245,8 +248,15 @@ impl SetupArguments {
         };
         let address = login.address.parse().ok().filter(|_| !is_pair);
         let invitation = inputs.invitation.as_ref().map(|(invitation, _)| invitation);
-        protection::examine(&mut plan, instance, &config, address, invitation)
-            .map_err(|error| vec![format!("{error:#}")])?;
+        protection::examine(
+            &mut plan,
+            instance,
+            &config,
+            address,
+            invitation,
+            !self.allow_nodes_without_authentication,
+        )
+        .map_err(|error| vec![format!("{error:#}")])?;
         let values = Values::new(self.name.clone(), instance, login, servers, &config);
         plan.warnings.extend(values.doubt(&config));
         Ok((plan, config, values))

@@ -31,15 +31,25 @@ pub(super) fn examine(
     config: &ServerConfig,
     address: Option<IpAddr>,
     invitation: Option<&Invitation>,
+    require_authentication: bool,
 ) -> Result<()> {
     let mounts = plan.steps.iter().any(|step| matches!(step, Step::Mount(_)));
     let creates = |step: &Step| match invitation {
         Some(_) => matches!(step, Step::Pair(PairStep::Settings(..))),
         None => matches!(step, Step::Format(..)) || (!mounts && matches!(step, Step::Init)),
     };
-    let Some(at) = plan.steps.iter().position(creates) else { return Ok(()) };
-    let (require_authentication, only_nodes) =
-        invitation.map_or((true, true), |other| (other.require_authentication, other.only_nodes));
+    let at = plan.steps.iter().position(creates);
+    if !require_authentication
+        && invitation.map_or(at.is_none() && config.require_authentication, |it| it.require_authentication)
+    {
+        plan.warnings.push(format!(
+            "--allow-nodes-without-authentication is only for a new pool; set require_authentication = false in {}",
+            instance.settings().display()
+        ));
+    }
+    let Some(at) = at else { return Ok(()) };
+    let (require_authentication, only_nodes) = invitation
+        .map_or((require_authentication, true), |other| (other.require_authentication, other.only_nodes));
     let path = instance.settings();
     if system::read(&path)?.is_some_and(|found| found != unedited(instance, config.listen).into_bytes()) {
         if only_nodes && !config.only_nodes {

@@ -23,6 +23,7 @@ impl Pool {
 
     /// Makes a step of the patrol first, so a pool of usual size is reported as it is now.
     pub fn inventory(&self) -> Result<Inventory, BackendError> {
+        self.trash.note_leader();
         self.index.look_around()?;
         let finding = |found: check::Finding| {
             let severity = if found.verdict == Verdict::Failed { Severity::Error } else { Severity::Warning };

@@ -6,8 +6,9 @@ use types::{AppliancePath, Nqn, VolumeId};
 
 use super::super::script::Location;
 use super::super::slots::{Found, file_in_use_message, volume_of_disk};
+use super::super::trash::{MARK_WORD, Mark};
 use super::{ParseError, Record};
-use crate::{Capacity, Disk, Presence, volume_of_file};
+use crate::{Capacity, Disk, Presence, TrashTotals, volume_of_file};
 
 /// The type of a file-backed disk.
 const FILE_TYPE: &str = "file";
@@ -79,7 +80,13 @@ fn parse_lookup(
         (None, None) => Presence::Absent,
     };
     let allowed_hosts = own.and_then(|(_, record)| record.text("nvme-tcp-server-allow-host-name"));
-    Ok(Lookup::Found(Found { presence, allowed_hosts: allowed_hosts.unwrap_or_default().to_owned() }))
+    let mark = own.and_then(|(_, record)| mark_of(record));
+    Ok(Lookup::Found(Found { presence, allowed_hosts: allowed_hosts.unwrap_or_default().to_owned(), mark }))
+}
+
+/// A disk that somebody has exported again by hand is not in the trash.
+fn mark_of(disk: &Record) -> Option<Mark> {
+    Mark::parse(disk.text("nvme-tcp-server-nqn")?).filter(|_| disk.flag("nvme-tcp-export") == Ok(Some(false)))
 }
 
 fn uses_file_of(disk: &Record, location: &Location) -> bool {
@@ -90,8 +97,16 @@ fn is_file_of(file: &Record, location: &Location) -> bool {
     file.text("name").is_some_and(|name| name.trim_start_matches('/') == location.file_name())
 }
 
-/// The file-backed disks with a name that this driver gives, sorted by volume. Others are skipped.
+/// The file-backed disks with a name that this driver gives, sorted by volume. Others are skipped, and those in the trash.
 pub(crate) fn our_disks(records: &[Record]) -> Result<Vec<Disk>, ParseError> {
+    Ok(disks_with_marks(records)?
+        .into_iter()
+        .filter_map(|(disk, mark)| mark.is_none().then_some(disk))
+        .collect())
+}
+
+/// The same with those in the trash.
+pub(crate) fn disks_with_marks(records: &[Record]) -> Result<Vec<(Disk, Option<Mark>)>, ParseError> {
     let mut disks = Vec::new();
     for record in records {
         let slot = record.required("slot")?;
@@ -99,10 +114,10 @@ pub(crate) fn our_disks(records: &[Record]) -> Result<Vec<Disk>, ParseError> {
             continue;
         }
         if let Some(volume) = volume_of_disk(slot, record.text("file-path").unwrap_or_default()) {
-            disks.push(disk(record, volume)?);
+            disks.push((disk(record, volume)?, mark_of(record)));
         }
     }
-    disks.sort_by(|a, b| a.volume.cmp(&b.volume));
+    disks.sort_by(|(a, _), (b, _)| a.volume.cmp(&b.volume));
     Ok(disks)
 }
 
@@ -121,13 +136,30 @@ pub(crate) fn files_without_disk(
     Ok(volumes(files, "name")?.into_iter().filter(|volume| !used.contains(volume)).collect())
 }
 
-/// The capacity of the only pool in `records`; `None` if there is no pool.
+/// The capacity of the only pool in `records`, which also has the disks in the trash; `None` if there is no pool.
 pub(crate) fn capacity(records: &[Record]) -> Result<Option<Capacity>, ParseError> {
-    match records {
-        [] => Ok(None),
-        [pool] => Ok(Some(Capacity::allocated(pool.number("size")?, pool.number("free")?))),
-        _ => Err(ParseError::new("several pools at one mount point")),
-    }
+    let (marked, pools): (Vec<&Record>, Vec<_>) = records
+        .iter()
+        .partition(|record| record.text("nvme-tcp-server-nqn").is_some_and(|nqn| nqn.contains(MARK_WORD)));
+    let pool = match pools[..] {
+        [] => return Ok(None),
+        [pool] => pool,
+        _ => return Err(ParseError::new("several pools at one mount point")),
+    };
+    let is_in_pool = |disk: &&Record| {
+        let first = disk.text("file-path").and_then(|path| path.trim_start_matches('/').split('/').next());
+        mark_of(disk).is_some() && first == pool.text("mount-point")
+    };
+    let sizes = marked
+        .into_iter()
+        .filter(is_in_pool)
+        .map(|disk| disk.number("size"))
+        .collect::<Result<Vec<_>, _>>()?;
+    let bytes = sizes.iter().fold(0, |sum: u64, size| sum.saturating_add(*size));
+    let totals =
+        TrashTotals { volumes: sizes.len() as u64, bytes, held_bytes: bytes, ..TrashTotals::default() };
+    let trash = (!sizes.is_empty()).then_some(totals);
+    Ok(Some(Capacity { trash, ..Capacity::allocated(pool.number("size")?, pool.number("free")?) }))
 }
 
 fn disk(record: &Record, volume: VolumeId) -> Result<Disk, ParseError> {

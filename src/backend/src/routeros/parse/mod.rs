@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use thiserror::Error;
 
-pub(super) use disk::{Lookup, capacity, files_without_disk, our_disks, parse_lookups};
+pub(super) use disk::{Lookup, capacity, disks_with_marks, files_without_disk, our_disks, parse_lookups};
 pub(super) use json::lists;
 
 /// Why a response cannot be parsed.
@@ -36,7 +36,7 @@ impl Record {
         }
     }
 
-    fn text(&self, key: &str) -> Option<&str> {
+    pub(super) fn text(&self, key: &str) -> Option<&str> {
         self.0.get(key).map(String::as_str)
     }
 

@@ -232,7 +232,7 @@ impl StepRunner {
 
     async fn remove(&self, step: &VolumeStep, wishes: &Wishes) -> Result<(), BackendError> {
         let directory = &step.parameters.volume_path;
-        let Some(trash) = &self.backend.trash else {
+        let Some(trash) = self.backend.trash_for(step.parameters.trash_seconds) else {
             return self.backend.volumes.remove(&step.volume, directory).await;
         };
         trash.discard(&step.volume, directory, keeping(step.parameters.trash_seconds, wishes)).await

@@ -42,6 +42,9 @@ impl Sources {
     pub(super) async fn wishes(&self, step: &Step, appliance: &Appliance) -> Wishes {
         match step {
             _ if appliance.backend().trash.is_none() => Wishes::default(),
+            Step::Volume(step) if appliance.backend().trash_for(step.parameters.trash_seconds).is_none() => {
+                Wishes::default()
+            }
             Step::Volume(step) => self.of_volume(step).await,
             Step::Snapshot(step) => self.of_snapshot(step, appliance).await,
         }

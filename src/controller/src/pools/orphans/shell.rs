@@ -215,6 +215,17 @@ impl Passes {
             (true, false) => "on",
         };
         let named = |orphan| v1::Orphan { appliance: self.appliance.to_string(), ..orphan };
+        // There, a disk counts as exported if none of its exports is missing, so also if it has none.
+        let exports = match self.backend.require_attachment_exports() {
+            Ok(server) if !orphans.is_empty() => server.exports(None).await.ok(),
+            Ok(_) | Err(_) => None,
+        };
+        let message = |orphan: Orphan| {
+            let has_export =
+                exports.as_ref().is_none_or(|all| all.iter().any(|one| one.volume == orphan.object.volume));
+            let message = message(orphan);
+            v1::Orphan { exported: message.exported && has_export, ..message }
+        };
         let orphans = orphans.into_iter().map(message).chain(snapshots).map(named).collect();
         Ok(v1::ListOrphansReply { orphans, removal: removal.to_owned(), problems: BTreeMap::new() })
     }

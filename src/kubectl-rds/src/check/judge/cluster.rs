@@ -82,10 +82,12 @@ pub(super) fn kubevirt_namespace(facts: &Facts) -> Known<Verdict> {
     Ok(match namespaces.first() {
         None => ok("not needed: KubeVirt is not installed"),
         Some(_) if namespaces.contains(expected) => ok(expected),
-        Some(found) => Failed.with(
-            format!("KubeVirt runs in {found}, not in {expected}: hotplugged volumes are not protected"),
-            format!("Set hotplug.kubevirtNamespace: {found}."),
-        ),
+        Some(found) => Failed
+            .with(
+                format!("KubeVirt runs in {found}, not in {expected}: hotplugged volumes are not protected"),
+                format!("Set hotplug.kubevirtNamespace: {found}."),
+            )
+            .setting("hotplug.kubevirtNamespace", found.as_str()),
     })
 }
 

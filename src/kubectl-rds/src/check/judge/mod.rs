@@ -1,9 +1,11 @@
 //! The rules that turn facts into verdicts. A rule returns an error if a fact that it needs is unknown.
 
 mod cluster;
+mod hosts;
 mod network;
 mod nodes;
 mod pairs;
+mod takeover;
 
 use super::facts::{Facts, Gap, Known};
 use super::report::{Report, Status, Verdict};
@@ -25,10 +27,13 @@ const OF_CLUSTER: [(&str, ClusterRule); 6] = [
 ];
 
 /// For each node that runs the node plugin.
-const OF_NODES: [(&str, NodeRule); 5] = [
+const OF_NODES: [(&str, NodeRule); 8] = [
     ("modules", nodes::modules),
     ("machine-id", nodes::machine_id),
     ("kubelet-directory", nodes::kubelet_directory),
+    ("pid-namespace", hosts::pid_namespace),
+    ("host-mounts", hosts::mounts),
+    ("shutdown", hosts::shutdown),
     ("device-ownership", nodes::device_ownership),
     ("guest-disks", nodes::guest_disks),
 ];
@@ -103,7 +108,22 @@ pub(super) fn all(facts: &Facts) -> Report {
             add("ledger-medium", None, Some(node), Ok(verdict));
         }
     }
+    for verdict in takeover::existing_volumes(facts) {
+        add("existing-volumes", None, None, Ok(verdict));
+    }
     if let Some(installation) = &facts.installation {
+        let gateways = installation.gateways();
+        for node in with_plugin.iter().filter(|_| !gateways.is_empty()) {
+            add(
+                "gateway-from-nodes",
+                None,
+                Some(node.name()),
+                network::gateways_from_node(facts, &gateways, node),
+            );
+        }
+        if let Some(reached) = &installation.webhook {
+            add("webhook-from-api", None, None, network::webhook(reached));
+        }
         add("driver-pods", None, None, Ok(cluster::driver_pods(facts, installation)));
         for (appliance, verdict) in cluster::driver_status(installation) {
             add("driver-status", appliance, None, verdict);

@@ -1,7 +1,7 @@
 //! Rules for an appliance's ports.
 
 use super::ok;
-use crate::check::facts::{Facts, Known};
+use crate::check::facts::{Facts, Gateway, Known};
 use crate::check::probe::{Port, on_server};
 use crate::check::report::Status::{Failed, Unknown, Warning};
 use crate::check::report::Verdict;
@@ -128,5 +128,36 @@ fn ssh(port: Port, appliance: &Appliance, address: &str, value: &str, is_reached
         ),
         Port::Unresolved => unresolved(address),
         Port::Unknown(why) => return Err(why.into()),
+    })
+}
+
+/// Only one controller may be the leader, so a node needs each.
+pub(super) fn gateways_from_node(facts: &Facts, gateways: &[Gateway], node: &Node) -> Known<Verdict> {
+    let answer = facts.on_host(node.name())?;
+    for Gateway { pod, port, .. } in gateways {
+        let how = match answer.port(pod) {
+            Port::Open => continue,
+            Port::Blocked(how) => how,
+            Port::Refused => "the connection is refused".to_owned(),
+            Port::Unresolved => return Err("the controller's address is invalid".into()),
+            Port::Unknown(why) => return Err(why.into()),
+        };
+        return Ok(Failed.with(
+            format!("cannot reach port {port} of {pod}: {how}"),
+            "Empty networkPolicy.gatewayFrom, or add the addresses from which nodes reach pods; on an overlay, those are in the pods' \
+             network (docs/security.md).",
+        ));
+    }
+    Ok(ok("each controller's port is open"))
+}
+
+/// `failure` is why the API server has not reached a controller.
+pub(super) fn webhook(failure: &Known<Option<String>>) -> Known<Verdict> {
+    Ok(match failure.clone()? {
+        None => ok("the API server reaches the controllers"),
+        Some(why) => Failed.with(
+            format!("the API server does not reach the webhooks, so hotplugged volumes are not protected: {why}"),
+            "Empty networkPolicy.webhookFrom, or add the addresses from which the API servers reach pods (docs/security.md).",
+        ),
     })
 }

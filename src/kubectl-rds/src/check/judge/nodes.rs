@@ -15,10 +15,9 @@ pub(super) fn modules(facts: &Facts, node: &Node) -> Known<Verdict> {
     let (answer, modprobe) = (facts.on_host(node.name())?, facts.settings.modprobe);
     let (in_kernel, indexed) = (answer.all("in-kernel"), answer.all("indexed"));
     let wanted = probe::modules(&facts.settings);
-    let lacking = |lists: &[&Vec<&str>]| {
-        Vec::from_iter(wanted.iter().copied().filter(|name| !lists.iter().any(|list| list.contains(name))))
-    };
-    let (missing, not_indexed) = (lacking(&[&in_kernel, &indexed]), lacking(&[&indexed]));
+    let missing = Vec::from_iter(
+        wanted.iter().copied().filter(|name| !in_kernel.contains(name) && !indexed.contains(name)),
+    );
     let lacks = |status: Status| {
         status.with(
             format!("the kernel {} has no {}", node.status.node_info.kernel_version, missing.join(", ")),
@@ -28,18 +27,22 @@ pub(super) fn modules(facts: &Facts, node: &Node) -> Known<Verdict> {
     };
     let loads_fabric =
         modprobe && facts.settings.modules.iter().any(|name| name.replace('_', "-") == FABRIC_MODULE);
-    Ok(if missing.contains(&FABRIC_MODULE) || modprobe && !missing.is_empty() {
+    let is_locked = answer.first("modules-disabled").is_some() || runtime::is_talos(node);
+    Ok(if is_locked && !in_kernel.contains(&FABRIC_MODULE) {
+        Failed.with(
+            format!("{FABRIC_MODULE} is not loaded, and the node lets no container load modules"),
+            "Load it at the node's boot; on Talos, in the machine configuration.",
+        )
+    } else if modprobe && !missing.is_empty() && answer.first("module-index") == Some("none") {
+        Unknown.with(
+            format!(
+                "the kernel's modules are in no known directory, and {} is not loaded",
+                missing.join(", ")
+            ),
+            "The plugin will ask the node's own modprobe. Run the check again after the installation.",
+        )
+    } else if missing.contains(&FABRIC_MODULE) || modprobe && !missing.is_empty() {
         lacks(Failed)
-    } else if modprobe && runtime::is_talos(node) {
-        Failed.with(
-            "Talos lets no container load modules",
-            "Set node.modprobe: false, and load them in the machine configuration.",
-        )
-    } else if modprobe && !not_indexed.is_empty() {
-        Failed.with(
-            format!("the init container's modprobe will not find {} in /lib/modules", not_indexed.join(", ")),
-            "The kernel has them: set node.modprobe: false. After an update of the kernel, reboot instead.",
-        )
     } else if !loads_fabric && !in_kernel.contains(&FABRIC_MODULE) {
         // The kernel loads a file system by itself, but not this.
         Failed.with(
@@ -70,10 +73,12 @@ pub(super) fn kubelet_directory(facts: &Facts, node: &Node) -> Known<Verdict> {
     let expected = &facts.settings.kubelet_directory;
     Ok(match facts.on_host(node.name())?.first("kubelet") {
         Some(found) if found.trim_end_matches('/') == expected.trim_end_matches('/') => ok(expected),
-        Some(found) => Failed.with(
-            format!("kubelet uses {found}, not {expected}"),
-            format!("Set node.kubeletDirectory: {found}."),
-        ),
+        Some(found) => Failed
+            .with(
+                format!("kubelet uses {found}, not {expected}"),
+                format!("Set node.kubeletDirectory: {found}."),
+            )
+            .setting("node.kubeletDirectory", found),
         None => Failed.with(
             format!("kubelet does not use {expected}"),
             "Set node.kubeletDirectory to kubelet's --root-dir.",
@@ -171,7 +176,8 @@ pub(super) fn lacks_authentication(facts: &Facts, node: &Node) -> Option<Verdict
     (has_linux && facts.on_host(node.name()).ok()?.first("nvme-authentication") == Some("no")).then(|| {
         Warning.with(
             "the kernel has no NVMe authentication, so a pool that requires it, as a new one does, attaches no volume here",
-            "Use a kernel with CONFIG_NVME_HOST_AUTH, or set `require_authentication = false` in the server's settings.",
+            "Use a kernel with CONFIG_NVME_HOST_AUTH, or set `require_authentication = false` in the server's settings. \
+             For a new pool, `setup --allow-nodes-without-authentication` does that.",
         )
     })
 }

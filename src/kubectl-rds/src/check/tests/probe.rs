@@ -104,6 +104,32 @@ fn it_finds_the_rules_of_lvm_and_md_and_the_one_against_them() {
 
 #[test]
 #[ignore = "needs busybox: tests/all runs it"]
+fn it_finds_how_the_node_runs_kubelet() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path();
+    let variables = [("ROOT", root.to_str().unwrap()), ("MODULES", "nvme-tcp")];
+    write(root, "proc/1/comm", "systemd\n");
+    let mounts = "1 0 0:1 / / ro - erofs a ro\n2 1 0:2 / /sys rw shared:1 - sysfs a rw\n3 2 0:3 / /sys ro - sysfs a ro\n\
+        4 1 0:4 / /dev rw - tmpfs a rw\n5 1 0:5 / /run rw - tmpfs a rw\n6 5 0:6 / /run/ud ro - tmpfs a ro\n";
+    write(root, "proc/1/mountinfo", mounts);
+    let answer = run(&variables);
+    let found = ["init", "pid-namespace", "dev-type", "module-index"]
+        .map(|key| answer.first(key).unwrap_or_default());
+    assert_eq!((found, answer.all("read-only")), (["systemd", "nested", "tmpfs", "none"], vec!["/sys"]));
+
+    write(root, "proc/2/comm", "kthreadd\n");
+    let modules =
+        format!("store/m/lib/modules/{}", fs::read_to_string("/proc/sys/kernel/osrelease").unwrap().trim());
+    write(root, &format!("{modules}/modules.dep"), "k/nvme-tcp.ko.xz:\n");
+    write(root, &format!("{modules}/k/nvme-tcp.ko.xz"), "");
+    fs::create_dir_all(root.join("run/booted-system")).unwrap();
+    symlink("/store/m", root.join("run/booted-system/kernel-modules")).unwrap();
+    let answer = run(&variables);
+    assert_eq!((answer.first("pid-namespace"), answer.all("indexed")), (None, vec!["nvme-tcp"]));
+}
+
+#[test]
+#[ignore = "needs busybox: tests/all runs it"]
 fn it_measures_a_disk_and_leaves_no_file() {
     let directory = tempfile::tempdir().unwrap();
     let answer = run(&[("DISK", directory.path().to_str().unwrap())]);

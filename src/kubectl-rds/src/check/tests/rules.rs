@@ -18,6 +18,9 @@ use crate::{DRIVER, pair};
 
 const NODES: [&str; 3] = ["a", "b", "c"];
 const ON_HOST: &str = "indexed nvme-tcp\nindexed ext4\nindexed xfs\nin-kernel ext4\nmachine-id of-b\nkubelet /var/lib/kubelet
+init systemd
+system-bus yes
+dev-type devtmpfs
 runtime-file /etc/containerd/config.toml\nownership true [plugins.io.containerd.cri.v1.runtime]\nport-storage 0\nend";
 const IN_POD: &str = "sync-ms 0\nsync-ms 900\nsync-ms 10\nport-storage 143\nport-ssh 0\nend";
 const REFUSED: &str = "port-storage 1 icmp=no Connection refused";
@@ -62,6 +65,7 @@ fn before_installation() -> Facts {
         persistent_volumes: Ok(Vec::new()),
         ledger_provisioner: Ok(String::new()),
         vmis: Ok(Vec::new()),
+        snapshots: Ok(Vec::new()),
         refusal: Ok(None),
         has_namespace: false,
         installation: None,
@@ -87,7 +91,22 @@ fn install(facts: &mut Facts) -> &mut Installation {
         appliances: vec!["default".to_owned()],
         orphans: Some(typed!({})),
         attached: Ok(["pvc-1".to_owned()].into()),
+        webhook: Some(Ok(None)),
     })
+}
+
+/// The controller gets a port, which answers on node b with this status.
+fn gateway(facts: &mut Facts, status: &str) {
+    install(facts).objects.pods[1].spec =
+        typed!({"containers": [{"ports": [{"name": "gateway", "containerPort": 9810}]}]});
+    facts.on_hosts = answers(&format!("port-controller 0\n{ON_HOST}"));
+    host(facts, "\nend", &format!("\nport-controller {status}\nend"));
+}
+
+fn volume_of_go_driver(facts: &mut Facts, fs_type: &str) {
+    facts.settings.appliances[0].is_linux = false;
+    let spec = json!({"storageClassName": "rds-nvme", "csi": {"driver": DRIVER, "fsType": fs_type}});
+    facts.persistent_volumes = Ok(vec![typed!({"metadata": {"name": "pvc-old"}, "spec": spec})]);
 }
 
 fn label(node: &mut Node, key: &str, value: &str) {
@@ -192,6 +211,13 @@ fn nothing_is_named_on_a_healthy_cluster() {
         },
         |f| host(f, "\nend", "\nnvme-authentication yes\nend"),
         |f| pod(f, "\nend", "\ndisk-medium ext4\nend"),
+        |f| host(f, "indexed xfs", "in-kernel xfs"),
+        |f| {
+            f.settings.nested_pid_namespace = true;
+            host(f, "\nend", "\npid-namespace nested\nend");
+        },
+        |f| gateway(f, "0"),
+        |f| volume_of_go_driver(f, "ext4"),
         make_pair,
         node_as_vm,
         |f| claim(f, "vms", "raft-of-a-user"),
@@ -230,9 +256,21 @@ const BROKEN: &[(Change, &str, Status, &str, &str)] = &[
     (|f| pod(f, "\nend", "\ndisk-medium nvme-tcp\nend"), "ledger-medium", Warning, "on NVMe/TCP", "raftData.directory"),
     (|f| host(f, "indexed nvme-tcp\n", ""), "modules", Failed, "6.8 has no nvme-tcp", "linux-modules-extra"),
     (|f| host(f, "indexed xfs\n", ""), "modules", Failed, "has no xfs", "node.modules"),
-    (|f| host(f, "indexed xfs", "in-kernel xfs"), "modules", Failed, "will not find xfs", "modprobe: false"),
+    (|f| host(f, "indexed xfs", "module-index none"), "modules", Unknown, "no known directory", "own modprobe"),
+    (|f| host(f, "\nend", "\nmodules-disabled yes\nend"), "modules", Failed, "no container", "boot"),
+    (|f| host(f, "\nend", "\npid-namespace nested\nend"), "pid-namespace", Failed, "releases none", "nestedPidNamespace: true"),
+    (|f| host(f, "\nend", "\nread-only /sys\nend"), "host-mounts", Failed, "/sys is read-only", "remount"),
+    (|f| host(f, "\nend", "\nread-only /run/udev/rules.d\nend"), "host-mounts", Failed, "read-only", "udevRule: false"),
+    (|f| host(f, "devtmpfs", "tmpfs"), "host-mounts", Failed, "/dev is a tmpfs", "devtmpfs"),
+    (|f| host(f, "system-bus yes\n", ""), "shutdown", Warning, "hangs", "D-Bus"),
+    (|f| host(f, "init systemd", "init machined"), "shutdown", Unknown, "not systemd", "shutdownGracePeriod"),
+    (|f| gateway(f, "143"), "gateway-from-nodes", Failed, "port 9810 of controller", "gatewayFrom"),
+    (|f| install(f).webhook = Some(Ok(Some("i/o timeout".to_owned()))), "webhook-from-api", Failed, "timeout", "webhookFrom"),
+    (|f| volume_of_go_driver(f, "ext3"), "existing-volumes", Failed, "pvc-old", "Copy"),
+    (|f| { volume_of_go_driver(f, ""); f.settings.classes = Some([].into()) }, "existing-volumes", Warning, "rds-nvme", "Add"),
+    (|f| { volume_of_go_driver(f, ""); f.snapshots = Ok(vec!["old".to_owned()]) }, "existing-volumes", Failed, "old", "Delete"),
     (|f| f.settings.modprobe = false, "modules", Failed, "not loaded", "modules-load.d"),
-    (|f| f.nodes[1].status.node_info.os_image = "Talos (v1.9)".to_owned(), "modules", Failed, "Talos", "modprobe: false"),
+    (|f| f.nodes[1].status.node_info.os_image = "Talos (v1.9)".to_owned(), "modules", Failed, "no container", "Talos"),
     (|f| host(f, "machine-id of-b\n", ""), "machine-id", Failed, "missing", "systemd-machine-id-setup"),
     (|f| { install(f); host(f, "\nend", "\nudev-activates md\nudev-activates LVM\nend"); }, "guest-disks", Warning, "LVM or md", "log"),
     (|f| { f.settings.udev_rule = false; host(f, "\nend", "\nudev-activates md\nend"); }, "guest-disks", Warning, "md", "udevRule"),
@@ -283,6 +321,18 @@ const BROKEN: &[(Change, &str, Status, &str, &str)] = &[
     (|f| install(f).orphans = None, "driver-status", Failed, "cannot list", "kubectl rds orphans"),
     (|f| install(f).status = Err("Forbidden".into()), "driver-status", Unknown, "Forbidden", "administrator"),
 ];
+
+#[test]
+fn the_values_to_add_are_a_file_for_helm() {
+    let mut facts = before_installation();
+    assert!(!judge::all(&facts).render(Format::Json).contains("\"values\""));
+    host(&mut facts, "\nkubelet ", "\npid-namespace nested\nkubelet /k0s\nkubelet ");
+    facts.kubevirt_namespaces = Ok(vec!["cnv".to_owned()]);
+    let printed = judge::all(&facts).render(Format::Table);
+    let file = printed.split("\n\n").nth(2).unwrap();
+    let expected = json!({"hotplug": {"kubevirtNamespace": "cnv"}, "node": {"kubeletDirectory": "/k0s", "nestedPidNamespace": true}});
+    assert_eq!(serde_saphyr::from_str::<serde_json::Value>(file).unwrap(), expected, "{printed}");
+}
 
 #[test]
 fn each_broken_condition_is_named_with_its_remedy() {

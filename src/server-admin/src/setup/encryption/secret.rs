@@ -1,12 +1,14 @@
 //! The key of an encrypted pool. It is one line of text, so that it can always be typed at a console.
 
 use std::fs::{File, Permissions};
+use std::io::ErrorKind;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use rustix::fs::{MemfdFlags, memfd_create};
 
+const FORM: &str = "must be one line of text";
 const MIN_CHARACTERS: usize = 12;
 /// Within what the prompt of cryptsetup accepts.
 const MAX_BYTES: usize = 500;
@@ -22,16 +24,26 @@ impl Secret {
         } else {
             text::read_text(path)
         };
-        let secret = text.map_err(anyhow::Error::from).and_then(|text| Self::parse(&text));
+        // The usual advice, to save it as UTF-8, would change a binary key.
+        let text = text.map_err(|error| match error.kind() {
+            ErrorKind::InvalidData => {
+                anyhow!("{FORM}. Do not convert a binary key; `cryptsetup luksAddKey` adds one of text")
+            }
+            _ => error.into(),
+        });
+        let secret = text.and_then(|text| Self::parse(&text));
         secret.with_context(|| format!("--encryption-key {}", path.display()))
     }
 
     /// cryptsetup would take a file's line end as a part of the key, which nobody could then type.
     fn parse(text: &str) -> Result<Self> {
-        let line = text.trim_end_matches(['\r', '\n']);
+        let (line, rest) = text.split_once(['\r', '\n']).unwrap_or((text, ""));
         ensure!(
-            !line.is_empty() && line.len() <= MAX_BYTES && !line.contains(char::is_control),
-            "must be one line of text with at most {MAX_BYTES} bytes; `head -c 32 /dev/urandom | base64` makes a key"
+            !line.is_empty()
+                && line.len() <= MAX_BYTES
+                && !line.contains(char::is_control)
+                && rest.trim().is_empty(),
+            "{FORM} with at most {MAX_BYTES} bytes; `head -c 32 /dev/urandom | base64` makes a key"
         );
         Ok(Self(line.to_owned()))
     }
@@ -70,10 +82,13 @@ mod tests {
     #[test]
     fn a_tool_gets_the_same_key_however_the_file_was_saved() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        for saved in ["a key", "a key\n", "a key\r\n\r\n", "\u{feff}a key\r\n"] {
+        for saved in ["a key", "a key\n", "a key\r\n\r\n", "a key\n  \n", "\u{feff}a key\r\n"] {
             std::fs::write(&file, saved).unwrap();
             let input = Secret::read(file.path()).unwrap().input().unwrap();
             assert_eq!(std::io::read_to_string(input).unwrap(), "a key");
         }
+        std::fs::write(&file, [0x80, 0xff, 0x13, 0xc3, 0x28]).unwrap();
+        let refusal = format!("{:#}", Secret::read(file.path()).err().unwrap());
+        assert!(refusal.contains("Do not convert") && !refusal.contains("save it"), "{refusal}");
     }
 }

@@ -110,7 +110,19 @@ impl Trashed {
     /// `None` if it does not expire.
     pub(crate) fn left(&self, now: Sighting) -> Option<Duration> {
         let expires = !matches!(self.place, Place::Back(_) | Place::Prepared { .. });
-        expires.then(|| self.left_of(self.whole_time(), now))
+        expires.then(|| self.left_of(self.whole_time(), now).max(self.second_chance(now)))
+    }
+
+    /// An entry that is overdue at the service's start gets its time again, up to a day: the server was off, or its clock has
+    /// jumped. It holds no room meanwhile.
+    fn second_chance(&self, now: Sighting) -> Duration {
+        let was_overdue = self.deleted_at() + self.whole_time() <= self.first_seen.since_1970;
+        let time = if was_overdue && self.removal().is_none() {
+            self.whole_time().min(REPLACED_HOLD)
+        } else {
+            Duration::ZERO
+        };
+        time.saturating_sub(now.at - self.first_seen.at)
     }
 
     /// How long it still holds its room. `hold` is the server's setting.
@@ -194,9 +206,10 @@ mod tests {
             ("due after a restart", 1_050, 50, 1_100, 0),
             ("the clock jumps ahead", 1_000, 30, 9_000, 70),
             ("the clock jumps back", 1_000, 100, 5, 0),
-            ("a boot with a clock that is ahead", 9_000, 1, 9_001, 9),
-            ("that clock is corrected", 9_000, 20, 1_040, 60),
-            ("the server was off for long", 9_000, 10, 9_010, 0),
+            ("a boot with a clock that is ahead", 9_000, 1, 9_001, 99),
+            ("that clock is corrected", 9_000, 20, 1_040, 80),
+            ("the server was off for long", 9_000, 10, 9_010, 90),
+            ("its second time is over", 9_000, 100, 9_100, 0),
         ] {
             let record = Some(TrashRecord {
                 volume: VolumeId::parse("pvc-1").unwrap(),

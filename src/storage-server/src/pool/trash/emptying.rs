@@ -54,6 +54,9 @@ fn keys_of(entries: &[Listed]) -> Vec<Key> {
 impl Trash {
     /// Removes what has expired. Calls `before_each` first, as a removal can take long.
     pub(crate) fn expire(&self, before_each: impl Fn() -> Result<()>) -> Result<()> {
+        if !self.attendance.lock().lets_entries_expire(tasks::now()) {
+            return Ok(());
+        }
         let is_over = |entry: &Trashed| entry.left(Sighting::now()) == Some(Duration::ZERO);
         let expire = |id: &VolumeId| {
             let _leaving = caller::lock(&self.leaving)?;

@@ -3,7 +3,9 @@
 //! - `snapshots`: the same for snapshots
 //! - `replacing`: the swap of a volume's data, of which the trash keeps the old one
 //! - `emptying`: the removal of entries, and their order
+//! - `attendance`: whether a leader was there to undelete them
 
+mod attendance;
 mod emptying;
 mod replacing;
 mod snapshots;
@@ -31,6 +33,7 @@ use crate::error::{PoolError, Result};
 use crate::records::{Filling, Kind, Records, Removal, TrashRecord, VolumeRecord};
 use crate::settings::Settings;
 use crate::store::{Store, Stored};
+use attendance::Attendance;
 pub(super) use emptying::Reach;
 pub(super) use replacing::Progress;
 
@@ -69,6 +72,7 @@ pub(crate) struct Trash {
     /// Held while an entry leaves the trash, in either direction.
     leaving: Mutex<()>,
     early_removals: AtomicU64,
+    attendance: Mutex<Attendance>,
 }
 
 impl Trash {
@@ -83,7 +87,12 @@ impl Trash {
             census,
             leaving: Mutex::default(),
             early_removals: AtomicU64::default(),
+            attendance: Mutex::new(Attendance::new(tasks::now())),
         }
+    }
+
+    pub(super) fn note_leader(&self) {
+        self.attendance.lock().visit(tasks::now());
     }
 
     /// One entry, or all.
