@@ -14,7 +14,7 @@ wait_for_reboot=900
 pattern_mib=256
 
 dry_run='' assume_yes='' appliance='' directory='' parts='' class_fs='' class_block='' image=debian:bookworm-slim
-server='' pool=/srv/rds-csi storage='' ctl='rds-csi ctl' cut='' mend='' vm_disk='' namespace=$prefix
+btrfs='' server='' pool=/srv/rds-csi storage='' ctl='rds-csi ctl' cut='' mend='' vm_disk='' namespace=$prefix
 passed=0 failed=0 noted=0 skipped=0
 
 usage() {
@@ -31,6 +31,7 @@ Parts, in this order unless some are named:
   removal      a claim that is deleted while it is in use
   network      an ordinary pod must not reach the storage address
   hosts        whether RouterOS accepts connections only from the configured hosts (appliance.restrictHosts)
+  copies       RouterOS' ways to copy a disk and to end an export; only if it is named, as it may crash the appliance
   leader       the leading controller is killed while volumes are attached
   path-cut     the storage path is cut for 30 s under writes
   reboot       the appliance is rebooted under writes to several volumes
@@ -41,7 +42,8 @@ Options:
   --directory PATH           an existing directory on RouterOS, for test disks (not the driver's own)
   --server 'SSH COMMAND'     logs in to a Linux server as root, such as: 'ssh root@10.0.0.2'
   --pool PATH                the directory of the Linux server's pool [/srv/rds-csi]
-  --storage ADDRESS          the appliance's storage address, for network and hosts; its port is 4420
+  --storage ADDRESS          the appliance's storage address, for network, hosts and copies; its port is 4420
+  --btrfs LABEL              for copies: the btrfs whose top is the first part of --directory
   --class-fs NAME            a StorageClass for filesystem volumes
   --class-block NAME         a StorageClass for RWX block volumes, with sameVmCheck: "false"
   --image IMAGE              a small image with sh, dd, sha256sum [debian:bookworm-slim]
@@ -611,18 +613,7 @@ expect_connection() {
     fi
 }
 
-part_hosts() {
-    if [ -z "$appliance" ] || [ -z "$directory" ] || [ -z "$storage" ]; then
-        skip "hosts: --appliance, --directory and --storage are needed"
-        return 0
-    fi
-    local a=nqn.2014-08.org.example:rds-csi-validate-a b=nqn.2014-08.org.example:rds-csi-validate-b
-    make_namespace || return 0
-    destructive "creates a disk $disk of 64 MiB, and connects the node ${nodes[0]} to it from a privileged pod" || return 0
-    appliance_is_used=yes
-    file=$directory/$disk.img
-    routeros "/disk add type=file file-path=\"$file\" file-size=67108864 slot=\"$disk\" mount-filesystem=no \
-nvme-tcp-export=yes nvme-tcp-server-port=4420 nvme-tcp-server-nqn=\"nqn.2000-02.com.mikrotik:$disk\"" >/dev/null
+start_host_pod() {
     apply "apiVersion: v1
 kind: Pod
 metadata: {name: host}
@@ -636,7 +627,22 @@ spec:
       securityContext: {privileged: true}
       volumeMounts: [{name: dev, mountPath: /dev}]
   volumes: [{name: dev, hostPath: {path: /dev}}]"
-    running host "a privileged pod runs" || return 0
+    running host "a privileged pod runs"
+}
+
+part_hosts() {
+    if [ -z "$appliance" ] || [ -z "$directory" ] || [ -z "$storage" ]; then
+        skip "hosts: --appliance, --directory and --storage are needed"
+        return 0
+    fi
+    local a=nqn.2014-08.org.example:rds-csi-validate-a b=nqn.2014-08.org.example:rds-csi-validate-b
+    make_namespace || return 0
+    destructive "creates a disk $disk of 64 MiB, and connects the node ${nodes[0]} to it from a privileged pod" || return 0
+    appliance_is_used=yes
+    file=$directory/$disk.img
+    routeros "/disk add type=file file-path=\"$file\" file-size=67108864 slot=\"$disk\" mount-filesystem=no \
+nvme-tcp-export=yes nvme-tcp-server-port=4420 nvme-tcp-server-nqn=\"nqn.2000-02.com.mikrotik:$disk\"" >/dev/null
+    start_host_pod || return 0
     expect_connection yes "$a" "" "without allow-host-name any host can connect"
     expect_connection yes "$a" "$a" "an allowed host can connect"
     expect_connection no "$b" "$a" "another host is refused"
@@ -767,9 +773,157 @@ by_hand() {
 }
 
 clear_up() {
+    [ -z "$copies_are_used" ] || copies_clear
     [ -z "$appliance_is_used" ] || appliance_clear
     [ -n "$namespace_is_made" ] || return 0
     run kubectl delete namespace "$namespace" --wait --timeout=600s
+}
+
+# ---- RouterOS' copies, and the end of an export -----------------------------------------------------------------
+
+# The driver's trash needs only `probe_off_and_on`. The other probes decide whether it can get snapshots and a cut.
+copies_are_used='' copy_bytes=$((1 << 30))
+copy_disks=(source by-disk by-file live snapshot)
+
+# The shell in the pod expands these.
+# shellcheck disable=SC2016
+{
+    connected='exec 3<>/dev/nvme-fabrics; printf "%s" "$1,nqn=$2" >&3
+        number=$(head -c 64 <&3 | sed "s/instance=\([0-9]*\).*/\1/"); trap "echo 1 >/sys/class/nvme/nvme$number/delete_controller || true" EXIT
+        for _ in $(seq 30); do
+            dev=$(grep -lsxF "$2" /sys/block/nvme*/device/subsysnqn | cut -d / -f 4 | grep -v c | head -n 1)
+            [ ! -b "/dev/$dev" ] || break; sleep 1
+        done; dev=/dev/$dev; test -b "$dev"'
+    fill_and_sum="dd if=/dev/urandom of=\$dev bs=1M count=$pattern_mib iflag=fullblock oflag=direct status=none"
+    sum="dd if=\$dev bs=1M count=$pattern_mib iflag=direct status=none | sha256sum"
+    fill_and_sum="$fill_and_sum; $sum"
+    # Block N gets the number N. /tmp/acknowledged has a line for each completed write.
+    write_numbers='rm -f /tmp/stop; : >/tmp/acknowledged; n=0
+        while [ ! -e /tmp/stop ] && [ $n -lt 20000 ] && printf "%-4095s\n" "block $n" |
+            dd of=$dev bs=4096 seek=$n iflag=fullblock oflag=direct conv=fsync status=none; do echo $n >>/tmp/acknowledged; n=$((n + 1)); done'
+    # The number of numbered blocks, and the highest number plus one. They differ if there is a hole.
+    read_numbers='dd if=$dev bs=4096 count=20000 iflag=direct status=none | tr -d "\0" |
+        awk "/^block / { count++; last = \$2 + 1 } END { print count + 0, last + 0 }"'
+}
+
+copy_nqn() { printf 'nqn.2000-02.com.mikrotik:%s' "$disk-$1"; }
+copy_slot() { printf 'slot="%s"' "v$run_id-$1"; }
+copy_file() {
+    local top=${directory#/}
+    case $1 in live | snapshot) printf '/%s/%s/disk.img' "${top%%/*}" "$disk-$1" ;; *) printf '%s/%s.img' "$directory" "$disk-$1" ;; esac
+}
+
+# add_copy_disk NAME [BYTES]: without a size, for a file that exists.
+add_copy_disk() {
+    routeros "/disk add type=file file-path=\"$(copy_file "$1")\" ${2:+file-size=$2 }$(copy_slot "$1") mount-filesystem=no compress=no \
+nvme-tcp-export=yes nvme-tcp-server-port=4420 nvme-tcp-server-nqn=\"$(copy_nqn "$1")\""
+}
+
+# set_export NAME yes|no NAME_IN_NQN: as the driver's trash does it.
+set_export() { routeros "/disk set [find where $(copy_slot "$1")] nvme-tcp-export=$2 nvme-tcp-server-nqn=\"$(copy_nqn "$3")\""; }
+
+# on_disk NAME_IN_NQN SCRIPT: runs the script in the pod, with the disk connected as $dev. It prints nothing if that fails.
+on_disk() {
+    local options="transport=tcp,traddr=$storage,trsvcid=4420,ctrl_loss_tmo=10,reconnect_delay=2"
+    kube exec host -- sh -ec "$connected; $2" sh "$options" "$(copy_nqn "$1")" || true
+}
+
+acknowledged() { kube exec host -- sh -c 'wc -l </tmp/acknowledged'; }
+free_bytes() { local top=${directory#/}; routeros ":put [/disk get [find where mount-point=\"${top%%/*}\"] free]" | tr -dc 0-9; }
+# same EXPECTED FOUND
+same() { if [ -n "$1" ] && [ "$1" = "$2" ]; then echo "the same data"; else echo "OTHER DATA, or none"; fi; }
+fact() { [ -n "$dry_run" ] || note "$*"; }
+
+probe_off_and_on() {
+    set_export source no marked
+    set_export source yes source
+    check "an export that is switched off and on has the same data, as the trash needs" test -n "$dry_run" -o "$(on_disk source "$sum")" = "$1"
+}
+
+probe_existing_file() {
+    routeros "/disk remove [find where $(copy_slot source)]"
+    fact "/disk add on an existing file answers: $(add_copy_disk source); the disk has $(same "$1" "$(on_disk source "$sum")")"
+}
+
+# probe_copy CHECKSUM NAME COMMAND
+probe_copy() {
+    local before begun=$SECONDS answer
+    before=$(free_bytes)
+    answer=$(routeros "$3" | tail -n 3 | tr '\n' ' ')
+    fact "${3%% [s[]*} of 1 GiB: $((SECONDS - begun)) s, $(((${before:-0} - 10#0$(free_bytes)) >> 20)) MiB of space; it answers: $answer"
+    [ "$2" = by-disk ] || add_copy_disk "$2"
+    fact "the copy has $(same "$1" "$(on_disk "$2" "$sum")")"
+}
+
+probe_snapshot() {
+    [ -n "$btrfs" ] || { skip "a snapshot under writes: --btrfs is needed"; return 0; }
+    local before
+    routeros "/disk/btrfs/subvolume/add name=\"$disk-live\" fs=\"$btrfs\""
+    add_copy_disk live $copy_bytes
+    on_disk live "$write_numbers" &
+    run sleep 15
+    before=$(acknowledged)
+    note_answer "the snapshot's command" "/disk/btrfs/subvolume/add parent=\"$disk-live\" fs=\"$btrfs\" name=\"$disk-snapshot\""
+    kube exec host -- touch /tmp/stop
+    wait
+    add_copy_disk snapshot
+    fact "before the snapshot, $before writes were acknowledged. Its blocks and its highest block, which have to be equal and no fewer: \
+$(on_disk snapshot "$read_numbers")"
+}
+
+probe_cut() {
+    local at_cut
+    on_disk by-disk "dd if=/dev/zero of=\$dev bs=1M count=100 oflag=direct status=none; $write_numbers" &
+    run sleep 20
+    set_export by-disk no by-disk
+    at_cut=$(acknowledged)
+    set_export by-disk yes after-cut
+    run sleep 20
+    kube exec host -- touch /tmp/stop
+    wait
+    fact "at the end of the export, $at_cut writes were acknowledged, and $(acknowledged) later. The disk's blocks and its highest block, \
+of which a cut allows one more than at its end: $(on_disk after-cut "$read_numbers")"
+}
+
+copies_clear() {
+    local name file
+    for name in "${copy_disks[@]}"; do
+        file=$(copy_file "$name")
+        routeros "/disk remove [find where file-path=\"$file\" and type=\"file\"]; /file remove [find where name=\"${file#/}\"]" >/dev/null
+    done
+    for name in ${btrfs:+snapshot live}; do
+        routeros "/disk/btrfs/subvolume/remove [find where name=\"$disk-$name\"]" >/dev/null
+    done
+    copies_are_used=''
+    check_answer "all files of the copies are removed" ":put [:len [/file find where name~\"$prefix\"]]" '^0$'
+}
+
+part_copies() {
+    if [ -z "$appliance" ] || [ -z "$directory" ] || [ -z "$storage" ]; then
+        skip "copies: --appliance, --directory and --storage are needed"
+        return 0
+    fi
+    make_namespace || return 0
+    destructive "creates five disks of 1 GiB, copies them, and ends an export under a writer. Such changes may crash the appliance" || return 0
+    start_host_pod || return 0
+    copies_are_used=yes
+    local checksum source by_file
+    add_copy_disk source $copy_bytes
+    add_copy_disk by-disk $copy_bytes
+    checksum=$(on_disk source "$fill_and_sum")
+    if [ -n "$checksum$dry_run" ]; then
+        source=$(copy_file source) by_file=$(copy_file by-file)
+        probe_off_and_on "$checksum"
+        probe_copy "$checksum" by-disk "/disk/copy src=\"v$run_id-source\" dst=\"v$run_id-by-disk\""
+        probe_copy "$checksum" by-file "/file/copy [find where name=\"${source#/}\"] name=\"${by_file#/}\""
+        probe_existing_file "$checksum"
+        probe_snapshot
+        probe_cut
+    else
+        fail "the pod cannot write to a new disk"
+    fi
+    remove pod host
+    copies_clear
 }
 
 # ---- main -------------------------------------------------------------------------------------------------------
@@ -789,6 +943,7 @@ while [ $# -gt 0 ]; do
         --pool) pool=$(value "$@"); shift ;;
         --storage) storage=$(value "$@"); shift ;;
         --directory) directory=$(value "$@"); shift ;;
+        --btrfs) btrfs=$(value "$@"); shift ;;
         --class-fs) class_fs=$(value "$@"); shift ;;
         --class-block) class_block=$(value "$@"); shift ;;
         --image) image=$(value "$@"); shift ;;
@@ -797,7 +952,7 @@ while [ $# -gt 0 ]; do
         --cut) cut=$(value "$@"); shift ;;
         --mend) mend=$(value "$@"); shift ;;
         *)
-            [[ " $for_routeros $for_linux " == *" $1 "* ]] || die "unknown option or part: $1 (see --help)"
+            [[ " $for_routeros $for_linux copies " == *" $1 "* ]] || die "unknown option or part: $1 (see --help)"
             parts="$parts $1"
             ;;
     esac
@@ -807,11 +962,12 @@ done
 [[ $pool =~ ^(/[A-Za-z0-9_-][A-Za-z0-9._-]*)+$ ]] || die "--pool must be an absolute path of letters, digits, '.', '_' and '-'"
 [ -z "$appliance" ] || [ -z "$server" ] || die "give --appliance for RouterOS or --server for Linux, not both"
 [[ $storage =~ ^[A-Za-z0-9.:-]*$ ]] || die "--storage must be an address without a port"
+[[ $btrfs =~ ^[A-Za-z0-9._-]*$ ]] || die "--btrfs must be a label of letters, digits, '.', '_' and '-'"
 [ -z "$server" ] || parts=${parts:-$for_linux}
 parts=${parts:-$for_routeros}
 
 case $parts in
-    *life-cycle* | *snapshots* | *power-cut* | *migration* | *hotplug* | *removal* | *network* | *hosts* | *leader* | *path-cut* | *reboot*)
+    *life-cycle* | *snapshots* | *power-cut* | *migration* | *hotplug* | *removal* | *network* | *hosts* | *copies* | *leader* | *path-cut* | *reboot*)
         for tool in kubectl jq; do
             [ -n "$dry_run" ] || command -v "$tool" >/dev/null || die "$tool is needed for these parts"
         done

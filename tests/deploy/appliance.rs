@@ -132,6 +132,29 @@ fn a_wrong_key_is_refused_and_not_printed() {
 }
 
 #[test]
+#[ignore = "needs ssh-keygen: tests/all runs it"]
+fn a_key_that_the_controllers_would_refuse_is_refused_before() {
+    for (flags, refusal) in [
+        (&["-t", "rsa", "-b", "2048", "-N", ""][..], Some("is an RSA key")),
+        (&["-t", "rsa", "-b", "2048", "-N", "", "-m", "PEM"], Some("is an RSA key")),
+        (&["-t", "rsa", "-b", "2048", "-N", "", "-m", "PKCS8"], Some("is an RSA key")),
+        (&["-t", "ed25519", "-N", "a passphrase"], Some("has a passphrase")),
+        (&["-t", "ed25519", "-N", ""], None),
+        (&["-t", "ecdsa", "-N", ""], None),
+    ] {
+        let directory = tempfile::tempdir().expect("a directory");
+        let file = directory.path().join("key");
+        let made = std::process::Command::new("ssh-keygen").args(flags).arg("-f").arg(&file).output();
+        assert!(made.expect("ssh-keygen").status.success());
+        let output = with_files(&[("privateKey", &fs::read(file).expect("a key"))]);
+        match refusal {
+            Some(words) => expect_refusal(&output, words),
+            None => drop(objects_of(&output)),
+        }
+    }
+}
+
+#[test]
 fn an_upgrade_cannot_drop_a_key_by_mistake() {
     let secret = |name| json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": {"rds-private-key": "YQ=="}});
     expect_refusal(&template_in(&[secret(OF_CHART)], "nodes", &[]), "appliance.privateKey was set before");

@@ -137,3 +137,20 @@ fn pools_and_appliances_are_one_value() {
         [&format!("--set-json=pools.fast={}", fast_pool()), "--set=appliances.fast.address=192.0.2.9"];
     expect_refusal(&template_flags("linux", &flags), "pools.fast.address differs");
 }
+
+#[test]
+fn only_a_release_of_helm_gets_the_guard_against_its_removal_by_default() {
+    assert!(render("linux").find("Job", "rds-csi-has-no-volumes").is_none());
+    let objects = with(&json!({"uninstallGuard": true}));
+    let job = objects.find("Job", "rds-csi-has-no-volumes").expect("the hook");
+    assert_eq!(job["metadata"]["annotations"]["helm.sh/hook"], "pre-delete");
+    assert!(objects.find("ServiceAccount", text(job, "spec/template/spec/serviceAccountName")).is_some());
+}
+
+#[test]
+fn timers_in_the_wrong_order_are_refused() {
+    expect_refusal(
+        &template_flags("linux", &["--set=controller.raft.electionMinMs=1000"]),
+        "controller.raft: must be",
+    );
+}

@@ -15,7 +15,7 @@ use crate::chart::{render_values, values_of_chart};
 use crate::strict::mistakes;
 use crate::{expect_none, root};
 
-pub(crate) const PAGES: [&str; 55] = [
+pub(crate) const PAGES: [&str; 56] = [
     "CHANGELOG.md",
     "README.md",
     "SECURITY.md",
@@ -46,6 +46,7 @@ pub(crate) const PAGES: [&str; 55] = [
     "docs/linux-server.md",
     "docs/metrics.md",
     "docs/move-from-go-driver.md",
+    "docs/nested-clusters.md",
     "docs/network-policy.md",
     "docs/node-failures.md",
     "docs/node-privileges.md",

@@ -27,7 +27,10 @@ const PROVISIONERS_FS_TYPE: &str = "csi.storage.k8s.io/fstype";
 /// Values for each key, separated by `|`.
 const FOR_ALL: &str = "|0|-0|060|+60|60 |1d|99999999999999999999|true|false|True|yes";
 /// The other parameters of a class, a key, and values for it.
-const ROWS: [(Pairs<'_>, &str, &str); 19] = [
+const ROWS: [(Pairs<'_>, &str, &str); 22] = [
+    (&[], "rdsAddress", "192.0.2.1"),
+    (&[("nqnPrefix", "nqn.2000-02.com.mikrotik")], "sshPort", "22"),
+    (&[], "readBytesPerSecond", "1.5Gi|5e7|50MiB|50 mb|50m|50 M|.5G|1.2.3M|0.01T|1e|65535.9"),
     (&[], "pool", "fast"),
     (&[], "readIops", "unlimited|9|10|5k|5K|1.5k|k|10M|10000001"),
     (&[], "writeBytesPerSecond", "65535|64Ki|64k|10Mi|10MB|107G|100Gi|107374182401"),

@@ -49,7 +49,7 @@ spec:
         - name: guard
           image: {{ include "rds-csi.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          args: [guard-uninstall]
+          args: [guard-uninstall, "--resume=helm rollback {{ .Release.Name }} {{ .Release.Revision }} --namespace {{ .Release.Namespace }}"]
           securityContext:
             {{- include "rds-csi.confined" . | nindent 12 }}
           resources:

@@ -106,6 +106,8 @@ pub struct TrashTotals {
     pub early_removals: u64,
     /// The entries that are listed with an [`EarlyRemoval`] now.
     pub listed_removals: u64,
+    /// No entry gives way, not even to an urgent request.
+    pub is_firm: bool,
 }
 
 /// Gives a volume other data. The volume keeps its ID and its size.

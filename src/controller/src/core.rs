@@ -211,7 +211,11 @@ impl Core {
             Search { lookup, kubernetes, settings, orphans: self.orphans.clone() },
         );
         if one.backend().trash.as_ref().is_some_and(|trash| trash.is_optional()) {
-            runner.on_appliance("expiry", one, crate::pools::expiry::Expiry { replica: replica() });
+            runner.on_appliance(
+                "expiry",
+                one,
+                crate::pools::expiry::Expiry { replica: replica(), observer: self.service.observer.clone() },
+            );
         }
         let backups = RegularBackups { restorer: self.restorer.clone(), config: self.backup_settings };
         runner.on_appliance("backups of the ledger", one, backups);

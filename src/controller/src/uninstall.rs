@@ -11,6 +11,9 @@ const NAMED_VOLUMES: usize = 5;
 
 #[derive(Debug, Args)]
 pub struct GuardArguments {
+    /// The command with which Helm takes the release for installed again, for the message
+    #[arg(long, value_name = "COMMAND", default_value = "helm rollback RELEASE REVISION")]
+    resume: String,
     /// Use a simulated API server instead of the pod's cluster
     #[arg(long, hide = true, value_name = "URL")]
     simulated_api_server: Option<String>,
@@ -24,17 +27,18 @@ pub async fn guard(arguments: &GuardArguments) -> Result<(), Failure> {
         .map_or_else(observer::connect, observer::connect_anonymously);
     let volumes =
         Requests(client.context("cannot reach Kubernetes")?).list(Collection::PERSISTENT_VOLUMES, None).await;
-    refusal(&volumes.context("cannot list the PersistentVolumes")?)
+    refusal(&volumes.context("cannot list the PersistentVolumes")?, &arguments.resume)
         .map_or(Ok(()), |why| Err(anyhow!(why).into()))
 }
 
-fn refusal(volumes: &[Value]) -> Option<String> {
+fn refusal(volumes: &[Value], resume: &str) -> Option<String> {
     let own = volumes.iter().filter(|volume| volume["spec"]["csi"]["driver"] == csi::DRIVER_NAME);
     let names = Vec::from_iter(own.map(|volume| volume["metadata"]["name"].as_str().unwrap_or_default()));
     (!names.is_empty()).then(|| {
         format!(
             "the driver still has PersistentVolumes ({} in all): {}. Without it, their pods can neither start nor end. Delete \
-             their claims first; or, to keep the volumes for a later installation, run `helm uninstall` with --no-hooks",
+             their claims first; or, to keep the volumes for a later installation, run `helm uninstall` with --no-hooks. \
+             To keep the driver, run `{resume}`: until then, Helm refuses upgrades",
             names.len(),
             names[..names.len().min(NAMED_VOLUMES)].join(", ")
         )
@@ -54,8 +58,8 @@ mod tests {
             volume("ledger-0", json!({"hostPath": {"path": "/var/lib/rds-csi"}})),
             volume("pvc-other", json!({"csi": {"driver": "other.example"}})),
         ];
-        assert_eq!(refusal(&all), None);
+        assert_eq!(refusal(&all, ""), None);
         all.push(volume("pvc-1", json!({"csi": {"driver": csi::DRIVER_NAME}})));
-        assert!(refusal(&all).unwrap().contains("(1 in all): pvc-1."));
+        assert!(refusal(&all, "").unwrap().contains("(1 in all): pvc-1."));
     }
 }

@@ -359,6 +359,11 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
+    /// The running plugin has it locked.
+    pub(crate) fn lock_file(&self) -> PathBuf {
+        self.socket.as_path().with_added_extension("lock")
+    }
+
     /// It names the newest guard of the shutdown.
     pub(crate) fn guard_file(&self) -> PathBuf {
         self.socket.as_path().with_extension("guard")

@@ -147,9 +147,7 @@ async fn run_plugin(config: NodeConfig, stop: CancellationToken) -> Result<(), R
 /// Locks out a new plugin process until this one has ended. While its operations run, no other process may
 /// report that a volume is not being connected. `None` if `stop` is cancelled first.
 pub(crate) async fn lock(settings: &Settings, stop: &CancellationToken) -> Result<Option<File>, RunError> {
-    let mut path = settings.socket.as_path().as_os_str().to_owned();
-    path.push(".lock");
-    let path = PathBuf::from(path);
+    let path = settings.lock_file();
     let failed = |source: io::Error| RunError::Lock { path: path.clone(), source };
     let file = File::create(&path).map_err(failed)?;
     let mut waited = false;

@@ -102,6 +102,10 @@ fn expect_uninstall_refused(cluster: &Cluster) -> Result<()> {
     let log = cluster.in_release(&["logs", "job/rds-csi-has-no-volumes"])?;
     ensure!(printed.contains("has-no-volumes") && log.contains("2 in all"), "{printed}{log}");
     cluster.print(&format!("helm uninstall is refused:\n{printed}"));
+    cluster.shell(
+        log.split('`').find(|part| part.starts_with("helm rollback")).context("the log has no way back")?,
+    )?;
+    cluster.shell(&format!("helm upgrade {HELM} --reset-then-reuse-values"))?;
     cluster.all_ready()
 }
 

@@ -105,7 +105,7 @@ pub(crate) fn prepare_workstation(cluster: &Cluster, system: &System) -> Result<
     cluster.define_command(
         "helm",
         &format!(
-            r#"case $1 in uninstall | get) ;; *) set -- "$@" --set-json 'topology={topology}' ;; esac; exec '{}' "$@""#,
+            r#"case $1 in uninstall | get | rollback) ;; *) set -- "$@" --set-json 'topology={topology}' ;; esac; exec '{}' "$@""#,
             tools::helm()?.display()
         ),
     )

@@ -11,13 +11,13 @@ use super::{optional, parse};
 use crate::{EarlyRemoval, EntryKind, ImageSource, Keeping, Requester, TrashEntry, TrashTotals};
 
 pub(super) fn of_totals(totals: TrashTotals) -> v1::TrashTotals {
-    let TrashTotals { volumes, bytes, held_bytes, early_removals, listed_removals } = totals;
+    let TrashTotals { volumes, bytes, held_bytes, early_removals, listed_removals, is_firm: _ } = totals;
     v1::TrashTotals { volumes, bytes, held_bytes, early_removals, listed_removals }
 }
 
 pub(super) fn totals(message: v1::TrashTotals) -> TrashTotals {
     let v1::TrashTotals { volumes, bytes, held_bytes, early_removals, listed_removals } = message;
-    TrashTotals { volumes, bytes, held_bytes, early_removals, listed_removals }
+    TrashTotals { volumes, bytes, held_bytes, early_removals, listed_removals, is_firm: false }
 }
 
 pub fn of_keeping(Keeping { seconds, label, details, tenant }: Keeping) -> v1::Keeping {

@@ -8,6 +8,7 @@ pub fn parse_output(output: &[u8]) -> Result<(usize, Vec<Disk>), String> {
     let to_text = |error: ParseError| error.to_string();
     let [records] = parse::lists(output).map_err(to_text)?;
     // Only to check that it does not panic.
-    let _ = parse::capacity(&records);
-    Ok((records.len(), parse::our_disks(&records).map_err(to_text)?))
+    let fence = super::FenceName::parse("fence").ok_or("the name is invalid")?;
+    let _ = parse::capacity(&records, &fence);
+    Ok((records.len(), parse::our_disks(&records, &fence).map_err(to_text)?))
 }

@@ -611,7 +611,7 @@ impl Volumes for RouterOs {
 
     async fn list(&self) -> Result<Vec<Disk>, BackendError> {
         let [records] = self.read(Query::OurDisks).await?;
-        parse::our_disks(&records).map_err(parse_failure)
+        parse::our_disks(&records, &self.settings.fence).map_err(parse_failure)
     }
 
     async fn files_without_disk(&self, directory: &AppliancePath) -> Result<Vec<VolumeId>, BackendError> {
@@ -621,7 +621,7 @@ impl Volumes for RouterOs {
 
     async fn capacity(&self, directory: &AppliancePath) -> Result<Capacity, BackendError> {
         let [records] = self.read(Query::Pool(directory)).await?;
-        parse::capacity(&records)
+        parse::capacity(&records, &self.settings.fence)
             .map_err(parse_failure)?
             .ok_or_else(|| BackendError::rejected(format!("no pool is mounted at {directory}")))
     }

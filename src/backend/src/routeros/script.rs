@@ -281,8 +281,12 @@ fn removal(location: &Location, filters: [String; 2]) -> String {
     let [short, long] = filters.map(|own| {
         format!(":if ([:len [/disk find where {own}]] > 0) do={{ /disk remove [find where {own}] }}")
     });
+    format!("{short}; {long}; {}", remove_unused_file(location))
+}
+
+fn remove_unused_file(location: &Location) -> String {
     format!(
-        "{short}; {long}; :if ([:len [/disk find where {any}]] = 0) do={{ \
+        ":if ([:len [/disk find where {any}]] = 0) do={{ \
          :if ([:len [/file find where {file}]] > 0) do={{ /file remove [find where {file}] }} }}",
         any = location.any_disk_filter(),
         file = location.file_filter(),
@@ -308,7 +312,7 @@ fn remove_label(fence: &FenceName, volume: &VolumeId) -> String {
     format!(":if ([:len [/system script find {object}]] > 0) do={{ /system script remove [find {object}] }}")
 }
 
-/// Stores the label, which has only hexadecimal digits. Then ends the export and marks the disk, in one command.
+/// Stores the label, which has only hexadecimal digits and a dot. Then ends the export and marks the disk, in one command.
 pub(super) fn discard(
     fence: &FenceName,
     number: FenceNumber,
@@ -339,11 +343,14 @@ pub(super) fn undelete(fence: &FenceName, spec: &DiskSpec, mark: &Mark) -> Strin
     format!("{}; {short}; {long}; :put \"{DONE}\"", add_label(fence, &spec.volume))
 }
 
-/// Removes the disk with this mark and its file, and then its label.
-pub(super) fn purge(fence: &FenceName, location: &Location, mark: &Mark) -> String {
+/// Removes the disk with this mark, its file, and last its label. Without a mark, the disk is gone already.
+pub(super) fn purge(fence: &FenceName, location: &Location, mark: Option<&Mark>) -> String {
     format!(
         "{}; :if ([:len [/disk find where {}]] = 0) do={{ {} }}; :put \"{DONE}\"",
-        removal(location, marked_disk_filters(location, mark)),
+        mark.map_or_else(
+            || remove_unused_file(location),
+            |mark| removal(location, marked_disk_filters(location, mark))
+        ),
         location.any_disk_filter(),
         remove_label(fence, &location.volume)
     )
@@ -352,7 +359,7 @@ pub(super) fn purge(fence: &FenceName, location: &Location, mark: &Mark) -> Stri
 /// Removes the label of a volume that has come back.
 pub(super) fn forget(fence: &FenceName, volume: &VolumeId) -> String {
     format!(
-        ":if ([:len [/disk find where file-path~\"/{volume}\" and nvme-tcp-server-nqn~\"{MARK_WORD}\"]] = 0) do={{ {} }}; \
+        ":if ([:len [/disk find where file-path~\"/{volume}\" and nvme-tcp-export=no]] = 0) do={{ {} }}; \
          :put \"{DONE}\"",
         remove_label(fence, volume)
     )

@@ -20,7 +20,7 @@ use super::script::{self, Location, Query};
 use super::slots::{Found, short_slot};
 use super::{Change, FenceName, RouterOs, Verdict, parse_failure};
 use crate::{
-    BackendError, Claimant, Disk, DiskSpec, EntryKind, ImageSource, Keeping, MAX_LABEL_BYTES, PoolIdentity,
+    BackendError, Claimant, DiskSpec, EntryKind, ImageSource, Keeping, MAX_LABEL_BYTES, PoolIdentity,
     Presence, Replacement, SnapshotSpec, StoredSnapshot, Trash, TrashEntry, Volumes,
 };
 
@@ -49,6 +49,10 @@ impl Mark {
             keep_seconds: next()?.parse().ok()?,
             slot: next()?.to_owned(),
         })
+    }
+
+    pub(super) fn is_of(&self, fence: &FenceName) -> bool {
+        self.installation == installation(fence)
     }
 
     fn left(&self) -> Duration {
@@ -96,31 +100,67 @@ fn needs_linux<T>(what: &str) -> Result<T, BackendError> {
     )))
 }
 
-/// A disk that is in the trash, or has just come back.
+/// An entry.
 struct Kept {
-    disk: Disk,
-    mark: Option<Mark>,
+    volume: VolumeId,
+    /// `None` if the disk's file has a foreign name.
+    directory: Option<AppliancePath>,
+    size_bytes: u64,
+    stage: Stage,
     label: String,
+}
+
+enum Stage {
+    InTrash(Mark),
+    Undeleted,
+    /// The disk is gone, and its file may be left: a purge was interrupted.
+    Remains,
+}
+
+/// The source of a label's script object.
+fn to_source(directory: &AppliancePath, label: &str) -> String {
+    format!(
+        "{}.{}",
+        to_hex(directory.as_str()),
+        to_hex(if label.len() <= MAX_LABEL_BYTES { label } else { "" })
+    )
+}
+
+fn from_source(source: &str) -> Option<(AppliancePath, String)> {
+    let (directory, label) = source.split_once('.')?;
+    Some((AppliancePath::parse(&from_hex(directory)?).ok()?, from_hex(label)?))
 }
 
 impl RouterOs {
     /// Those of this installation.
     async fn kept(&self, only: Option<&VolumeId>) -> Result<Vec<Kept>, BackendError> {
-        let prefix = label_prefix(&self.settings.fence);
+        let (fence, prefix) = (&self.settings.fence, label_prefix(&self.settings.fence));
         let [objects, disks] = self.read(Query::Trash { label_prefix: &prefix, only }).await?;
         let label = |object: &Record| {
             let volume = VolumeId::parse(object.text("name")?.strip_prefix(&prefix)?).ok()?;
-            Some((volume, object.text("source").and_then(from_hex).unwrap_or_default()))
+            Some((volume, object.text("source").and_then(from_source).unzip()))
         };
-        let mut labels = BTreeMap::from_iter(objects.iter().filter_map(label));
-        let own = installation(&self.settings.fence);
-        let kept = |(disk, mark): (Disk, Option<Mark>)| {
-            let label = labels.remove(&disk.volume);
-            let is_own = mark.as_ref().map_or(label.is_some(), |mark| mark.installation == own);
-            let is_asked = only.is_none_or(|volume| *volume == disk.volume);
-            (is_own && is_asked).then(|| Kept { disk, mark, label: label.unwrap_or_default() })
-        };
-        Ok(parse::disks_with_marks(&disks).map_err(parse_failure)?.into_iter().filter_map(kept).collect())
+        let (mut labels, mut all) = (BTreeMap::from_iter(objects.iter().filter_map(label)), Vec::new());
+        for (disk, mark) in parse::disks_with_marks(&disks).map_err(parse_failure)? {
+            let stored = labels.remove(&disk.volume);
+            let stage = match mark {
+                Some(mark) if mark.is_of(fence) => Stage::InTrash(mark),
+                None if stored.is_some() => Stage::Undeleted,
+                Some(_) | None => continue,
+            };
+            let (directory, label) =
+                (disk.directory(), stored.and_then(|(_, label)| label).unwrap_or_default());
+            all.push(Kept { volume: disk.volume, directory, size_bytes: disk.size_bytes, stage, label });
+        }
+        all.extend(labels.into_iter().map(|(volume, (directory, _))| Kept {
+            volume,
+            directory,
+            size_bytes: 0,
+            stage: Stage::Remains,
+            label: String::new(),
+        }));
+        all.retain(|one| only.is_none_or(|volume| *volume == one.volume));
+        Ok(all)
     }
 
     /// Fails while the volume is an entry. One that has just come back looks like an orphan.
@@ -186,7 +226,7 @@ impl Trash for RouterOs {
         let deleted_at_ms = u64::try_from(tasks::since_1970().as_millis()).unwrap_or(u64::MAX);
         let mark =
             Mark { installation: installation(fence), deleted_at_ms, keep_seconds, slot: short_slot(volume) };
-        let label = to_hex(if keeping.label.len() <= MAX_LABEL_BYTES { &keeping.label } else { "" });
+        let label = to_source(directory, &keeping.label);
         let change = Change {
             location: &location,
             description: format!("the end of the export of {}", location.path),
@@ -196,28 +236,32 @@ impl Trash for RouterOs {
     }
 
     async fn entries(&self, only: Option<&VolumeId>) -> Result<Vec<TrashEntry>, BackendError> {
-        let entry = |Kept { disk, mark, label }| {
-            let left = mark.as_ref().map(Mark::left);
+        let entry = |Kept { volume, directory, size_bytes, stage, label }| {
+            let (deleted_at_ms, left) = match stage {
+                Stage::InTrash(mark) => (mark.deleted_at_ms, Some(mark.left())),
+                Stage::Undeleted => (0, None),
+                Stage::Remains => (0, Some(Duration::ZERO)),
+            };
             TrashEntry {
                 kind: EntryKind::Volume,
-                former: disk.directory().map(|directory| (disk.volume.clone(), directory)),
-                size_bytes: disk.size_bytes,
-                data_bytes: disk.size_bytes,
-                frees_bytes: Some(if mark.is_some() { disk.size_bytes } else { 0 }),
-                deleted_at_ms: mark.map_or(0, |mark| mark.deleted_at_ms),
+                former: directory.map(|directory| (volume.clone(), directory)),
+                id: volume,
+                size_bytes,
+                data_bytes: size_bytes,
+                frees_bytes: Some(left.map_or(0, |_| size_bytes)),
+                deleted_at_ms,
                 left,
                 held_for: left.unwrap_or_default(),
                 early_removal: None,
                 label,
                 details: String::new(),
-                id: disk.volume,
             }
         };
         Ok(self.kept(only).await?.into_iter().map(entry).collect())
     }
 
     async fn undelete(&self, claimant: Claimant, spec: &DiskSpec) -> Result<(), BackendError> {
-        if let Some(Kept { mark: Some(mark), .. }) = self.kept(Some(&spec.volume)).await?.pop() {
+        if let Some(Kept { stage: Stage::InTrash(mark), .. }) = self.kept(Some(&spec.volume)).await?.pop() {
             self.change_entry(claimant, &script::undelete(&self.settings.fence, spec, &mark)).await?;
         }
         match self.presence(&spec.volume, &spec.directory).await? {
@@ -237,19 +281,21 @@ impl Trash for RouterOs {
         only_if_undeleted: bool,
     ) -> Result<(), BackendError> {
         let fence = &self.settings.fence;
-        let script = match self.kept(Some(id)).await?.pop() {
-            Some(Kept { mark: Some(_), .. }) if only_if_undeleted => {
+        let Some(Kept { stage, directory, .. }) = self.kept(Some(id)).await?.pop() else { return Ok(()) };
+        let location = directory.map(|directory| Location::new(id, &directory));
+        let script = match (stage, location) {
+            (Stage::InTrash(_), _) if only_if_undeleted => {
                 return Err(BackendError::conflict(format!("{id} is still in the trash")));
             }
-            Some(Kept { mark: None, .. }) if !only_if_undeleted => {
+            (Stage::Undeleted, _) if !only_if_undeleted => {
                 return Err(BackendError::conflict(format!("{id} was undeleted meanwhile")));
             }
-            Some(Kept { mark: Some(mark), disk, .. }) => {
-                let strange =
-                    || BackendError::conflict(format!("{id} has the foreign file {}", disk.file_path));
-                script::purge(fence, &Location::new(id, &disk.directory().ok_or_else(strange)?), &mark)
+            (Stage::InTrash(_), None) => {
+                return Err(BackendError::conflict(format!("the file of {id} has a foreign name")));
             }
-            Some(Kept { mark: None, .. }) | None => script::forget(fence, id),
+            (Stage::InTrash(mark), Some(location)) => script::purge(fence, &location, Some(&mark)),
+            (Stage::Remains, Some(location)) if !only_if_undeleted => script::purge(fence, &location, None),
+            (Stage::Undeleted | Stage::Remains, _) => script::forget(fence, id),
         };
         self.change_entry(claimant, &script).await
     }

@@ -111,3 +111,15 @@ async fn only_a_volume_that_asks_for_a_time_is_kept_also_after_a_lost_response()
     let kept = Vec::from_iter(leader.entries(None).await.unwrap().into_iter().map(|entry| entry.id));
     assert_eq!((kept, lab.disks().len()), (vec![volume("pvc-3"), volume("pvc-4")], 2));
 }
+
+#[tokio::test]
+async fn an_interrupted_purge_stays_an_entry_until_its_file_is_gone() {
+    let lab = lab().await;
+    let (leader, spec, claimant) = deleted(&lab).await;
+    // What it leaves: the file and the label.
+    leader.remove(&spec.volume, &directory()).await.unwrap();
+    lab.simulator.plant_file(&spec.file_path(), GIB);
+    assert_eq!(leader.entries(None).await.unwrap()[0].left, Some(Duration::ZERO));
+    leader.purge(claimant.clone(), &spec.volume, false).await.unwrap();
+    assert!(lab.simulator.files().is_empty() && leader.entries(None).await.unwrap().is_empty());
+}

@@ -115,6 +115,11 @@ impl ControllerService {
         }
         let version = self.replica.read_local(State::cluster_version);
         pools.narrow("no Linux server", |one| check_abilities(one, wanted, version))?;
+        // Such a class has always meant its Linux servers, if it has any.
+        let has_whole_trash = |one: &Appliance| one.backend().trash_for(None).is_some();
+        if wanted.parameters.trash_seconds > Some(0) && pools.left.iter().any(|one| has_whole_trash(one)) {
+            pools.keep("no Linux server", has_whole_trash);
+        }
         pools.narrow("not reached from the claim's node", |one| Ok(one.topology.check(requirement)?))?;
         if earlier.is_none() {
             // A backup tool reads snapshots through such volumes, and they take no space.

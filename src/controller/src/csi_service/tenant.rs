@@ -35,7 +35,8 @@ pub(crate) fn held_bytes(capacity: Capacity) -> u64 {
 
 /// The largest volume that the pool admits if all of its trash goes.
 pub(super) fn urgent_room_bytes(capacity: Capacity, is_preallocated: bool) -> u64 {
-    capacity.room_bytes(is_preallocated).saturating_add(held_bytes(capacity))
+    let yielding_bytes = capacity.trash.filter(|trash| !trash.is_firm).map_or(0, |trash| trash.held_bytes);
+    capacity.room_bytes(is_preallocated).saturating_add(yielding_bytes)
 }
 
 /// For the scheduler, which does not tell claims apart. It must not refuse a migration's target for held entries.
@@ -71,6 +72,9 @@ mod tests {
                 Some(TrashTotals { bytes: held << 20, held_bytes: held << 20, ..TrashTotals::default() });
             let capacity = Capacity { trash, ..Capacity::allocated(1 << 30, free << 20) };
             assert_eq!(offered_bytes(capacity, false), offered << 20, "{free} free, {held} held");
+            let firm =
+                Capacity { trash: trash.map(|trash| TrashTotals { is_firm: true, ..trash }), ..capacity };
+            assert_eq!(offered_bytes(firm, false), free << 20);
         }
     }
 }

@@ -4,13 +4,16 @@
 //! ends no entry, and one that became due while there was no leader can still be undeleted.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use backend::{Claimant, TrashEntry};
+use observer::{Answer, UnknownReason};
 use replica::Replica;
 use state_machine::{ClusterId, State, VolumeId};
 use tasks::Instant;
 
+use crate::kubernetes::observe::Observe;
 use crate::leading::{Duty, Led};
 
 /// Between two looks, while a class has asked for the trash or it has entries. More urgent work follows a failover.
@@ -22,6 +25,7 @@ const OVERDUE_TIME: Duration = Duration::from_secs(3_600);
 
 pub(crate) struct Expiry {
     pub(crate) replica: Replica,
+    pub(crate) observer: Arc<dyn Observe>,
 }
 
 /// When each entry is due, by its ID and the time of its deletion.
@@ -78,8 +82,12 @@ impl Duty<Led> for Expiry {
 }
 
 impl Expiry {
-    /// `None` while the entry has to stay: a restored ledger may still have its volume, and an incomplete one may get it.
+    /// `None` while the entry has to stay: a restored ledger or a restored Kubernetes may still have its volume.
     fn claimant(&self, led: &Led, id: &VolumeId) -> Option<Claimant> {
+        let in_kubernetes = self.observer.index_of(id).persistent_volume(id);
+        if !matches!(in_kubernetes, Answer::Absent | Answer::Unknown(UnknownReason::NoKubernetes)) {
+            return None;
+        }
         let pool = self.replica.read_local(|ledger| {
             let is_unneeded = ledger.volume(id).is_none() && ledger.unfinished_import().is_none();
             ledger.appliance(&led.appliance.name).pool.filter(|_| is_unneeded)

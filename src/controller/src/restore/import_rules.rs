@@ -120,6 +120,7 @@ impl Facts<'_> {
         let mut row = Row { reasons: Vec::new(), ..Row::refused(id.as_str(), String::new()) };
         let Some(disk) = disks.get(&id) else {
             row.reasons.push("a PersistentVolume refers to it, but the pool does not have it".to_owned());
+            row.warnings.extend(self.exports.is_none().then(|| "`kubectl rds trash` may list it".to_owned()));
             return row;
         };
         row.size_bytes = disk.size_bytes;

@@ -77,6 +77,11 @@ impl Wanted {
         (identity.firmware_uuid.is_some() && self.vm() == Some(&identity.name)).then_some(identity)
     }
 
+    /// Only on RouterOS does an entry have the ID of its volume.
+    pub(super) fn keeps_id(&self) -> bool {
+        self.entry.former_id == self.entry.id
+    }
+
     /// Why this is not the state that its VM had last.
     fn outdated(&self) -> Option<&'static str> {
         self.state_of()?;
@@ -256,7 +261,7 @@ fn matching<'a>(
     ensure!(
         !found.is_empty(),
         "the trash has nothing of {namespace}/{}. It may be back already, or have expired; empty volumes that were never \
-         attached, and those on RouterOS, are not kept. `kubectl rds trash` lists what is there",
+         attached, and on RouterOS those of a class without trashSeconds, are not kept. `kubectl rds trash` lists what is there",
         name.unwrap_or("*")
     );
     Ok(found)

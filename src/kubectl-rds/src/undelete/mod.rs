@@ -130,6 +130,13 @@ impl Plan {
                 "there is no StorageClass {name} of this driver; create it again, or name another one with --class"
             );
         }
+        for step in steps.iter().filter(|step| step.wanted.keeps_id() && step.wanted.state_of().is_some()) {
+            eprintln!(
+                "warning: RouterOS has not kept the firmware UUID that {} belongs to. It is the directory's name below swtpm in that \
+                 claim; set it in the VM's spec.template.spec.domain.firmware.uuid before the VM starts",
+                step.wanted
+            );
+        }
         let vms = vms::identities(cluster.kubectl, &steps, options)?;
         Ok(Self { new_namespaces, steps, vms, snapshots, failures: lost })
     }

@@ -85,6 +85,7 @@ pub(super) fn name_is_taken(wanted: &Wanted) -> String {
 
 fn step(cluster: Cluster<'_>, mut wanted: Wanted, options: &Options) -> Result<Step> {
     let found = claim_of(cluster.kubectl, &wanted)?;
+    refuse_former_volume(cluster.kubectl, &wanted)?;
     refuse_other_claim(cluster.kubectl, &wanted, found.as_ref())?;
     let is_swapping = wanted.entry.left_ms.is_none() && swap::begun(cluster.kubectl, &wanted)?.is_some();
     let Some(claim) = found else {
@@ -96,8 +97,13 @@ fn step(cluster: Cluster<'_>, mut wanted: Wanted, options: &Options) -> Result<S
     );
     let volume = volume_of(cluster.kubectl, &claim)?;
     let id = volume.as_ref().map(|volume| volume.spec.csi.volume_handle.clone()).unwrap_or_default();
-    // Only an earlier run can have given a claim this volume, whose ID no tenant knew before.
+    // An earlier run has given the claim this volume. On RouterOS, where the ID is not new, a restore of Kubernetes may have.
     let place = if claim.spec.volume_name == wanted.id() || id == wanted.id() {
+        ensure!(
+            !wanted.keeps_id() || claim.is_block() == (wanted.volume_mode == "Block"),
+            "a claim {wanted} names the volume, but lacks its volumeMode {}; delete that claim",
+            wanted.volume_mode
+        );
         Place::Own
     } else if is_swapping && !claim.spec.volume_name.is_empty() {
         Place::Unfit
@@ -140,9 +146,9 @@ fn of_successor(
     let handle = &volume.spec.csi.volume_handle;
     let present: Volume = cluster.controller.ctl_strictly(&["volume", CTL_DEADLINE, "--", handle])?;
     let is_in_trash = wanted.entry.left_ms.is_some();
-    // Only RouterOS gives an entry the ID of its volume, and it cannot replace a volume's data.
+    // RouterOS cannot replace a volume's data.
     if is_in_trash
-        && wanted.entry.former_id != wanted.id()
+        && !wanted.keeps_id()
         && appliance_or_default(&present.appliance) == wanted.appliance()
         && present.size_bytes >= size
     {
@@ -150,6 +156,25 @@ fn of_successor(
     }
     replacement::refuse_users(&replacement::users(cluster.kubectl, &wanted.namespace, &[&wanted.name])?)?;
     Ok(Place::Unfit)
+}
+
+/// The provisioner would delete the volume again, as long as its former PersistentVolume exists.
+fn refuse_former_volume(kubectl: &Kubectl, wanted: &Wanted) -> Result<()> {
+    if !wanted.keeps_id() {
+        return Ok(());
+    }
+    let is_leaving = |one: &PersistentVolume| {
+        let is_released =
+            one.is_being_deleted() || ["Released", "Failed"].contains(&one.status.phase.as_str());
+        is_released && one.is_of_driver() && one.spec.csi.volume_handle == wanted.id()
+    };
+    match kubectl.list(&["persistentvolumes"], is_leaving)?.first() {
+        Some(former) => bail!(
+            "the PersistentVolume {} of {wanted} is still being deleted; wait until it is gone",
+            former.name()
+        ),
+        None => Ok(()),
+    }
 }
 
 /// Fails if an earlier run has given the volume to another claim.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use types::{AppliancePath, Nqn, VolumeId};
 
+use super::super::FenceName;
 use super::super::script::Location;
 use super::super::slots::{Found, file_in_use_message, volume_of_disk};
 use super::super::trash::{MARK_WORD, Mark};
@@ -97,15 +98,7 @@ fn is_file_of(file: &Record, location: &Location) -> bool {
     file.text("name").is_some_and(|name| name.trim_start_matches('/') == location.file_name())
 }
 
-/// The file-backed disks with a name that this driver gives, sorted by volume. Others are skipped, and those in the trash.
-pub(crate) fn our_disks(records: &[Record]) -> Result<Vec<Disk>, ParseError> {
-    Ok(disks_with_marks(records)?
-        .into_iter()
-        .filter_map(|(disk, mark)| mark.is_none().then_some(disk))
-        .collect())
-}
-
-/// The same with those in the trash.
+/// The file-backed disks with a name that this driver gives, sorted by volume. Others are skipped.
 pub(crate) fn disks_with_marks(records: &[Record]) -> Result<Vec<(Disk, Option<Mark>)>, ParseError> {
     let mut disks = Vec::new();
     for record in records {
@@ -119,6 +112,12 @@ pub(crate) fn disks_with_marks(records: &[Record]) -> Result<Vec<(Disk, Option<M
     }
     disks.sort_by(|(a, _), (b, _)| a.volume.cmp(&b.volume));
     Ok(disks)
+}
+
+/// The same without those in this installation's trash.
+pub(crate) fn our_disks(records: &[Record], fence: &FenceName) -> Result<Vec<Disk>, ParseError> {
+    let is_live = |(_, mark): &(Disk, Option<Mark>)| !mark.as_ref().is_some_and(|mark| mark.is_of(fence));
+    Ok(disks_with_marks(records)?.into_iter().filter(is_live).map(|(disk, _)| disk).collect())
 }
 
 /// The volumes that have a file in `directory` which none of `disks` uses.
@@ -137,7 +136,7 @@ pub(crate) fn files_without_disk(
 }
 
 /// The capacity of the only pool in `records`, which also has the disks in the trash; `None` if there is no pool.
-pub(crate) fn capacity(records: &[Record]) -> Result<Option<Capacity>, ParseError> {
+pub(crate) fn capacity(records: &[Record], fence: &FenceName) -> Result<Option<Capacity>, ParseError> {
     let (marked, pools): (Vec<&Record>, Vec<_>) = records
         .iter()
         .partition(|record| record.text("nvme-tcp-server-nqn").is_some_and(|nqn| nqn.contains(MARK_WORD)));
@@ -148,7 +147,7 @@ pub(crate) fn capacity(records: &[Record]) -> Result<Option<Capacity>, ParseErro
     };
     let is_in_pool = |disk: &&Record| {
         let first = disk.text("file-path").and_then(|path| path.trim_start_matches('/').split('/').next());
-        mark_of(disk).is_some() && first == pool.text("mount-point")
+        mark_of(disk).is_some_and(|mark| mark.is_of(fence)) && first == pool.text("mount-point")
     };
     let sizes = marked
         .into_iter()
@@ -156,8 +155,13 @@ pub(crate) fn capacity(records: &[Record]) -> Result<Option<Capacity>, ParseErro
         .map(|disk| disk.number("size"))
         .collect::<Result<Vec<_>, _>>()?;
     let bytes = sizes.iter().fold(0, |sum: u64, size| sum.saturating_add(*size));
-    let totals =
-        TrashTotals { volumes: sizes.len() as u64, bytes, held_bytes: bytes, ..TrashTotals::default() };
+    let totals = TrashTotals {
+        volumes: sizes.len() as u64,
+        bytes,
+        held_bytes: bytes,
+        is_firm: true,
+        ..TrashTotals::default()
+    };
     let trash = (!sizes.is_empty()).then_some(totals);
     Ok(Some(Capacity { trash, ..Capacity::allocated(pool.number("size")?, pool.number("free")?) }))
 }
@@ -259,8 +263,9 @@ mod tests {
 
     #[test]
     fn only_file_backed_disks_with_a_volume_name_are_listed() {
-        let disks = our_disks(&records(&format!(
-            r#"[
+        let disks = our_disks(
+            &records(&format!(
+                r#"[
             {{"type":"file","slot":"pvc-1","file-path":"pool/pvc-1.img","size":4096}},
             {{"type":"file","slot":"{SHORT}","file-path":"/pool/{ID}.img","size":4096}},
             {{"type":"raid","slot":"pvc-2","size":4096}},
@@ -268,7 +273,9 @@ mod tests {
             {{"type":"hardware","slot":"pvc-4","size":4096}},
             {{"type":"file","slot":"vm-5","file-path":"/pool/pvc-5.img","size":4096}}
         ]"#
-        )))
+            )),
+            &FenceName::parse("fence").unwrap(),
+        )
         .unwrap();
         let found: Vec<_> = disks.iter().map(|disk| (disk.volume.as_str(), disk.file_path.clone())).collect();
         assert_eq!(found, [(ID, format!("/pool/{ID}.img")), ("pvc-1", "/pool/pvc-1.img".to_owned())]);

@@ -41,12 +41,16 @@ pub(super) fn existing_volumes(facts: &Facts) -> Vec<Verdict> {
             "Add the classes to the values, unless they exist apart from the earlier driver's chart.",
         ));
     }
-    let has_linux = facts.settings.appliances.iter().any(|one| one.is_linux);
-    if let Some(names) = list(facts.snapshots.iter().flatten().map(String::as_str)).filter(|_| !has_linux) {
-        verdicts.push(Failed.with(
+    // Without an address, these are only the chart's defaults.
+    let is_routeros =
+        facts.settings.appliances.iter().all(|one| !one.is_linux && !one.management_address.is_empty());
+    match facts.snapshots.as_ref().map(|all| list(all.iter().map(String::as_str))) {
+        Ok(Some(names)) if is_routeros => verdicts.push(Failed.with(
             format!("Kubernetes could not delete these snapshots after the move: {names}"),
-            "Delete their VolumeSnapshots while the earlier driver runs. On hardware, its snapshots were empty.",
-        ));
+            "If they are the Go driver's, delete their VolumeSnapshots while it runs. On hardware, its snapshots were empty.",
+        )),
+        Err(gap) if is_routeros => verdicts.push(super::unknown(gap)),
+        Ok(_) | Err(_) => {}
     }
     if verdicts.is_empty() {
         verdicts.push(ok(format!(

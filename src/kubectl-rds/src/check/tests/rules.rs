@@ -268,7 +268,7 @@ const BROKEN: &[(Change, &str, Status, &str, &str)] = &[
     (|f| install(f).webhook = Some(Ok(Some("i/o timeout".to_owned()))), "webhook-from-api", Failed, "timeout", "webhookFrom"),
     (|f| volume_of_go_driver(f, "ext3"), "existing-volumes", Failed, "pvc-old", "Copy"),
     (|f| { volume_of_go_driver(f, ""); f.settings.classes = Some([].into()) }, "existing-volumes", Warning, "rds-nvme", "Add"),
-    (|f| { volume_of_go_driver(f, ""); f.snapshots = Ok(vec!["old".to_owned()]) }, "existing-volumes", Failed, "old", "Delete"),
+    (|f| { volume_of_go_driver(f, ""); f.snapshots = Ok(vec!["old".to_owned()]) }, "existing-volumes", Failed, "old", "delete"),
     (|f| f.settings.modprobe = false, "modules", Failed, "not loaded", "modules-load.d"),
     (|f| f.nodes[1].status.node_info.os_image = "Talos (v1.9)".to_owned(), "modules", Failed, "no container", "Talos"),
     (|f| host(f, "machine-id of-b\n", ""), "machine-id", Failed, "missing", "systemd-machine-id-setup"),

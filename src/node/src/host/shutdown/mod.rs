@@ -19,6 +19,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use linux::tool::{ToolError, ToolOutput};
+use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, getppid, kill_process};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
@@ -29,6 +30,7 @@ use tokio_util::sync::CancellationToken;
 use super::{PROGRAM_LIMIT, ROOT, run_on_host, success};
 use crate::config::{NodeConfig, Settings};
 use crate::fabric::Fabric;
+use crate::kubelet::pod_processes::{CGROUPS, pods_in};
 use crate::mounts::Mounts;
 
 /// The guard is the plugin's own command line with this flag.
@@ -39,6 +41,21 @@ const POLL: Duration = Duration::from_secs(5);
 const SHORT_POLL: Duration = Duration::from_millis(100);
 /// What systemd allows for writing out and disconnecting, after the pods' time.
 const RELEASE_LIMIT: Duration = Duration::from_secs(120);
+/// The units that are known to run kubelet stop first, with a drain that may precede them. kubelet would start the pods again.
+const KUBELETS: [&str; 8] = [
+    "kubelet.service",
+    "k3s.service",
+    "k3s-agent.service",
+    "rke2-server.service",
+    "rke2-agent.service",
+    "k0sworker.service",
+    "k0scontroller.service",
+    "snap.microk8s.daemon-kubelite.service",
+];
+/// A plugin that has run for this long without a guard is of a release that has none.
+const SUCCESSOR_LIMIT: Duration = Duration::from_secs(600);
+/// systemd's SIGTERM for the scope can also hit the program that asks it.
+const STATE_ATTEMPTS: usize = 5;
 /// `nsenter` has not found the program.
 const NOT_FOUND: i32 = 127;
 
@@ -107,17 +124,24 @@ pub(crate) async fn guard(
     let _ = writeln!(io::stdout(), "{READY}{scope}");
 
     let is_replaced = || fs::read_to_string(&file).is_ok_and(|newest| newest != scope);
-    let mut was_idle = false;
+    let (mut was_idle, mut unlocked_at) = (false, Instant::now());
     while timeout(POLL, terminate.recv()).await.is_err() {
-        let is_idle =
-            getppid() != plugin && fabric.connections().await.is_ok_and(|all| all.volumes.is_empty());
-        if is_replaced() || (is_idle && was_idle) {
+        let is_orphan = getppid() != plugin;
+        let is_idle = is_orphan && fabric.connections().await.is_ok_and(|all| all.volumes.is_empty());
+        if !is_orphan || !has_plugin(settings) {
+            unlocked_at = Instant::now();
+        }
+        if is_replaced() || (is_idle && was_idle) || unlocked_at.elapsed() > SUCCESSOR_LIMIT {
             return Ok(());
         }
         was_idle = is_idle;
     }
-    let state = systemd("systemctl", &["is-system-running"]).await;
-    if is_replaced() || !state.is_ok_and(|state| state.stdout.trim() == "stopping") {
+    if is_replaced() {
+        return Ok(());
+    }
+    let state = system_state().await;
+    if state != "stopping" {
+        tracing::warn!(state, "rds-csi releases no volume, as the system is not known to be stopping");
         return Ok(());
     }
     let ending = pods::end_users(fabric, &config.kubelet_directory, grace);
@@ -127,13 +151,33 @@ pub(crate) async fn guard(
     Ok(())
 }
 
+fn has_plugin(settings: &Settings) -> bool {
+    File::open(settings.lock_file())
+        .is_ok_and(|file| flock(file, FlockOperation::NonBlockingLockShared).is_err())
+}
+
+/// Empty if systemd does not say.
+async fn system_state() -> String {
+    for _ in 0..STATE_ATTEMPTS {
+        match systemd("systemctl", &["is-system-running"]).await {
+            Ok(output) if !["", "unknown"].contains(&output.stdout.trim()) => {
+                return output.stdout.trim().to_owned();
+            }
+            Ok(_) | Err(_) => sleep(SHORT_POLL).await,
+        }
+    }
+    String::new()
+}
+
 /// Moves this process into a new scope.
 async fn enter(scope: &str, stop_limit: Duration) -> Result<(), String> {
     let (pid, microseconds) = (std::process::id(), stop_limit.as_micros());
     let call = format!(
         "call org.freedesktop.systemd1 /org/freedesktop/systemd1 org.freedesktop.systemd1.Manager StartTransientUnit \
-         ssa(sv)a(sa(sv)) {scope} fail 4 PIDs au 1 {pid} TimeoutStopUSec t {microseconds} CollectMode s inactive-or-failed \
-         After as 4 network.target network-online.target remote-fs.target local-fs.target 0"
+         ssa(sv)a(sa(sv)) {scope} fail 5 PIDs au 1 {pid} TimeoutStopUSec t {microseconds} CollectMode s inactive-or-failed \
+         After as 4 network.target network-online.target remote-fs.target local-fs.target Before as {} {} 0",
+        KUBELETS.len(),
+        KUBELETS.join(" ")
     );
     success(systemd("busctl", &Vec::from_iter(call.split(' '))).await)?;
     let until = Instant::now() + PROGRAM_LIMIT;
@@ -143,7 +187,20 @@ async fn enter(scope: &str, stop_limit: Duration) -> Result<(), String> {
         }
         sleep(SHORT_POLL).await;
     }
-    Ok(())
+    leave_container(pid)
+}
+
+/// With cgroup v1, systemd moves a process only in some hierarchies. In the others, it would prevent the container's removal.
+fn leave_container(pid: u32) -> Result<(), String> {
+    let own = || fs::read_to_string("/proc/self/cgroup").map_err(|error| error.to_string());
+    for line in own()?.lines().filter(|line| pods_in(line).next().is_some()) {
+        let hierarchy = line.split(':').nth(1).unwrap_or_default().trim_start_matches("name=");
+        // The result shows below.
+        let _ = fs::write(Path::new(CGROUPS).join(hierarchy).join("cgroup.procs"), pid.to_string());
+    }
+    pods_in(&own()?)
+        .next()
+        .map_or(Ok(()), |_| Err("the guard cannot leave its container's cgroups; use cgroup v2".to_owned()))
 }
 
 /// Runs one of systemd's programs. Where they are not in the usual directories, they are near systemd itself.

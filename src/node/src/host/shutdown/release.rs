@@ -44,6 +44,8 @@ async fn one(
     let Some(device) = &connection.device else { return Ok(Vec::new()) };
     unmount(mounts, device).await;
     detach_loop_devices(device).await;
+    // A device that keeps a holder is not flushed below.
+    let _ = tool::run("sync", &[device.path.as_os_str()], RELEASE_LIMIT).await;
     let until = Instant::now() + HOLDER_LIMIT;
     loop {
         // Each attempt waits for short-lived holders.
@@ -61,7 +63,11 @@ async fn unmount(mounts: &dyn Mounts, device: &Device) {
     // This writes everything and closes the journal, even if a foreign mount namespace keeps the file system.
     if let Some(first) = own.first() {
         let arguments = [OsStr::new("--options=remount,ro"), first.path.as_os_str()];
-        let _ = tool::run("mount", &arguments, RELEASE_LIMIT).await;
+        if let Err(error) = tool::succeed("mount", &arguments, RELEASE_LIMIT).await {
+            tracing::warn!(volume = %device.volume, %error, "a file system stays writable at the shutdown");
+            let _ = tool::run("sync", &[OsStr::new("--file-system"), first.path.as_os_str()], RELEASE_LIMIT)
+                .await;
+        }
     }
     for entry in own.iter().rev() {
         let _ = mounts.unmount(&entry.path).await;

@@ -138,6 +138,7 @@ impl Trash {
             held_bytes: count.held_bytes,
             early_removals: self.early_removals.load(Ordering::Relaxed),
             listed_removals: narrow(count.sums.trash_removals),
+            is_firm: false,
         }
     }
 
