@@ -89,14 +89,14 @@ fn access() -> Vec<Violation> {
         (
             "node plugins get",
             NODES,
-            "/spec/template/spec/volumes/8/projected/sources/1/secret/name",
+            "/spec/template/spec/volumes/7/projected/sources/1/secret/name",
             json!("rds-csi-controller-tls"),
             "of rds-csi-controller-tls",
         ),
         (
             "node plugins get",
             NODES,
-            "/spec/template/spec/volumes/8/projected/sources/1/secret/items/0/key",
+            "/spec/template/spec/volumes/7/projected/sources/1/secret/items/0/key",
             json!("tls.key"),
             "tls.key",
         ),

@@ -17,7 +17,7 @@ use tempfile::TempDir;
 const PLUGIN: &str = env!("CARGO_BIN_EXE_kubectl-rds");
 const CHECK: &str =
     "check --context=other --set=appliance.address=192.0.2.2,controller.replicas=1,raftData.nodes={a}";
-const ON_HOST: &str = "indexed nvme-tcp\nindexed ext4\nindexed xfs\nmachine-id 1\nkubelet /var/lib/kubelet\nledger /var/lib\nport-storage 0\nend\n";
+const ON_HOST: &str = "indexed nvme-tcp\nindexed ext4\nindexed xfs\ninit systemd\nsystem-bus yes\nmachine-id 1\nkubelet /var/lib/kubelet\nledger /var/lib\nport-storage 0\nend\n";
 const IN_POD: &str = "sync-ms 0\nport-storage 143\nport-ssh 0\nend\n";
 
 struct Cluster(TempDir);
@@ -400,7 +400,7 @@ fn commands_flags_and_values_are_completed() {
         ("rollback ", "help pvc vm :4"),
         ("rollback vm web --e", "--except :4"),
         ("explain pvc data --n", "--namespace :4"),
-        ("check --v", "--values :4"),
+        ("check --v", "--values --volume :4"),
         ("check --values ", ":0"),
         ("check -o ", "json table :4"),
         ("status --co", "--context :4"),

@@ -85,8 +85,8 @@ mod tests {
         let package = Path::new(env!("CARGO_MANIFEST_DIR"));
         let mut called = called_under(&package.join("src"));
         called.extend(called_under(&package.join("../linux/src")));
-        // Only the loop fabric uses it.
-        assert!(called.remove("losetup"));
+        // For the loop fabric, the host's modules and its shutdown. Without them, the plugin still serves volumes.
+        assert!(["losetup", "modprobe", "nsenter", "sync"].into_iter().all(|tool| called.remove(tool)));
         let required: BTreeSet<String> = REQUIRED.iter().map(|(tool, _)| (*tool).to_owned()).collect();
         assert_eq!(called, required);
     }

@@ -359,10 +359,10 @@ fn nothing_is_ok_on_a_node_that_was_not_examined() {
         let report = judge::all(&facts);
         let of_node = Vec::from_iter(report.rows.iter().filter(|row| row.nodes.contains(&"b".to_owned())));
         assert!(
-            of_node.len() == 9 && of_node.iter().all(|row| row.verdict.status == Unknown),
+            of_node.len() == 12 && of_node.iter().all(|row| row.verdict.status == Unknown),
             "{of_node:#?}"
         );
-        assert!(report.render(Format::Table).ends_with("could not be checked: 9.\n"));
+        assert!(report.render(Format::Table).ends_with("could not be checked: 12.\n"));
     }
 }
 

@@ -12,7 +12,12 @@ use crate::check::settings::Settings;
 
 const HELM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/tools/helm");
 
+/// Without the classes, which installed settings lack.
 fn read(files: &[&[u8]], set: &str, installed: Option<&Settings>) -> Result<Settings> {
+    Ok(Settings { classes: None, ..read_all(files, set, installed)? })
+}
+
+fn read_all(files: &[&[u8]], set: &str, installed: Option<&Settings>) -> Result<Settings> {
     let directory = tempfile::tempdir()?;
     let paths = Vec::from_iter((0..files.len()).map(|index| directory.path().join(format!("{index}.yaml"))));
     paths.iter().zip(files).try_for_each(|(path, content)| fs::write(path, content))?;
@@ -21,7 +26,8 @@ fn read(files: &[&[u8]], set: &str, installed: Option<&Settings>) -> Result<Sett
 }
 
 fn installed_with(config: &str) -> Settings {
-    let config = format!("timing.election_min_ms = 150\n{config}");
+    let config =
+        format!("timing = {{ heartbeat_ms = 50, election_min_ms = 150, election_max_ms = 300 }}\n{config}");
     Settings::read(&Manifests::read(vec![json!({"kind": "ConfigMap", "data": {"controller.toml": config}})]))
         .unwrap()
 }
@@ -126,7 +132,8 @@ fn installed_from_manifests() -> Settings {
         .replace("\n    port = 22\n", "\n    port = 2222\n")
         .replace("nvme_port = 4420", "nvme_port = 4421")
         .replace("kubevirt_namespace = \"kubevirt\"", "kubevirt_namespace = \"vms\"")
-        .replace("ext4, xfs]", "ext4]");
+        .replace("election_max_ms = 300", "election_max_ms = 800")
+        .replace("ext4,xfs", "ext4");
     Settings::read(&Manifests::read(serde_saphyr::from_multiple(&manifests).unwrap())).unwrap()
 }
 
@@ -172,6 +179,7 @@ snapshots: {enabled: true}";
     let installed = read(&[file], "", None).unwrap();
     let class = b"storageClasses: [{name: slow, parameters: {poolSelector: tier=slow}}]";
     assert_eq!(read(&[class], "", Some(&installed)).unwrap(), installed);
+    assert_eq!(read_all(&[class], "", Some(&installed)).unwrap().classes, Some(["slow".to_owned()].into()));
 }
 
 #[test]
