@@ -46,13 +46,18 @@ pub(crate) fn settings() -> Value {
     json!({"Network": PODS, "EnableIPv6": true, "IPv6Network": PODS_V6, "Backend": {"Type": "vxlan"}})
 }
 
-/// The node's name has to be in the variable `NODE_NAME`.
+/// The node's name has to be in the variable `NODE_NAME`. The usual checks of its rules would keep an emulated node busy.
 pub(crate) fn flags(kubeconfig: &str, settings: &str, device: &str) -> Vec<String> {
     let files = [format!("--kubeconfig-file={kubeconfig}"), format!("--net-config-path={settings}")];
-    ["--kube-subnet-mgr".to_owned(), "--ip-masq".to_owned(), format!("--iface={device}")]
-        .into_iter()
-        .chain(files)
-        .collect()
+    [
+        "--kube-subnet-mgr".to_owned(),
+        "--ip-masq".to_owned(),
+        "--iptables-resync=3600".to_owned(),
+        format!("--iface={device}"),
+    ]
+    .into_iter()
+    .chain(files)
+    .collect()
 }
 
 impl Cluster {

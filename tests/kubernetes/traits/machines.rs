@@ -16,6 +16,9 @@ pub(super) const ELSEWHERE: &str = VIRTUAL_NODES[0];
 pub(super) const NESTED: &str = VIRTUAL_NODES[1];
 
 const DEVICE: &str = "eth1";
+/// udev renames the device at some moment of each boot.
+const KEEP_NAME: &str = "ln -sf /dev/null /etc/systemd/network/99-default.link
+    name=$(ip route show default | cut -d ' ' -f 5); [ $name = eth1 ] || ip link set $name name eth1";
 const MOVE_MODULES: &str = r#"mkdir -p /opt/kernel/usr/lib; ln -s usr/lib /opt/kernel/lib; mv /usr/lib/modules /opt/kernel/usr/lib
     printf '#!/bin/sh\nexec /sbin/modprobe --dirname /opt/kernel "$@"\n' | install /dev/stdin /opt/kernel/modprobe
     echo kernel.modprobe=/opt/kernel/modprobe >/etc/sysctl.d/modprobe.conf; sysctl --quiet --load /etc/sysctl.d/modprobe.conf"#;
@@ -43,12 +46,13 @@ pub(super) async fn nested(cluster: &Cluster) -> Result<DebianMachine> {
     start(cluster, new).await
 }
 
-/// The unit `networking` stands for ifupdown's, which takes the link down at a shutdown.
+/// The unit `networking` stands for ifupdown's, which takes the link down at a shutdown. It also loads the modules that
+/// kubelet and flannel need.
 async fn connect(cluster: &Cluster, new: &NewNode<'_>, firewall: &str) -> Result<()> {
     let install = "[Install]\nWantedBy=multi-user.target";
     let networking = format!(
         "[Unit]\nBefore=network.target\nWants=network.target\n{install}\n[Service]\nType=oneshot\nRemainAfterExit=yes\n\
-         ExecStart=sh -ec '$(cat /proc/sys/kernel/modprobe) --all br_netfilter vxlan overlay; {}; {firewall}'\n\
+         ExecStart=sh -ec '$(cat /proc/sys/kernel/modprobe) --all loop br_netfilter vxlan overlay; {}; {firewall}'\n\
          ExecStop=ip link set {DEVICE} down",
         overlay::configure_v6(new.number, DEVICE)
     );
@@ -64,7 +68,12 @@ async fn connect(cluster: &Cluster, new: &NewNode<'_>, firewall: &str) -> Result
         ("/etc/flannel.json".into(), overlay::settings().to_string()),
         ("/etc/flannel.conf".into(), fs::read_to_string(cluster.control_plane.administrator())?),
     ];
-    new.machine.sh(&format!("{}systemctl enable --now networking", files.map(node::write).concat())).await?;
+    new.machine
+        .sh(&format!(
+            "{KEEP_NAME}\n{}systemctl enable --now networking || {{ journalctl --unit networking; false; }}",
+            files.map(node::write).concat()
+        ))
+        .await?;
     new.machine.feed("install /dev/stdin /usr/local/bin/flanneld", &built(overlay::FLANNEL)?).await.map(drop)
 }
 

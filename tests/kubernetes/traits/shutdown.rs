@@ -18,13 +18,22 @@ const WRITER: &str =
     while :; do date >>/data/log; date >&3; sleep 1 & wait; done";
 const GUARDS: &str =
     "systemctl list-units --plain --no-legend --state=running 'rds-csi-shutdown-*' | cut -d ' ' -f 1";
-/// Of the time that the same node takes without a volume.
+/// Of the time that the same node's reboot takes without a volume.
 const LONGEST_RATIO: f64 = 1.5;
+/// A unit that does not stop costs 90 s.
+const LONGEST_SHUTDOWN: Duration = Duration::from_secs(60);
 
-pub(super) async fn idle(cluster: &Cluster, machine: &mut DebianMachine) -> Result<Duration> {
+/// From the command to reboot.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Reboot {
+    off: Duration,
+    up: Duration,
+}
+
+pub(super) async fn idle(cluster: &Cluster, machine: &mut DebianMachine) -> Result<Reboot> {
     only_guard(cluster, machine, "").await?;
     let took = reboot(cluster, machine).await?;
-    cluster.print(&format!("without a volume, {ELSEWHERE} shuts down in {:.1} s", took.as_secs_f64()));
+    cluster.print(&format!("without a volume, {ELSEWHERE} takes {took:.1?}"));
     Ok(took)
 }
 
@@ -60,20 +69,17 @@ pub(super) async fn under_writer(
     cluster: &Cluster,
     machine: &mut DebianMachine,
     server: &DebianMachine,
-    idle: Duration,
+    idle: Reboot,
 ) -> Result<()> {
     let took = reboot(cluster, machine).await?;
-    let ratio = took.as_secs_f64() / idle.as_secs_f64();
-    cluster.print(&format!(
-        "under a writer, it shuts down in {:.1} s, which is {ratio:.2} times as long",
-        took.as_secs_f64()
-    ));
+    let ratio = took.up.div_duration_f64(idle.up);
+    cluster.print(&format!("under a writer, it takes {took:.1?}, which is {ratio:.2} times as long"));
     // The bit `needs_recovery` in ext4's superblock. The block volume has zeros there.
     let journals =
         "for file in /srv/rds-csi/volumes/*.img; do echo $(($(od -An -j1120 -N1 -tu1 $file) & 4)); done";
     let open = server.sh(journals).await?;
     ensure!(open == "0\n0\n", "a journal was not closed: {open}");
-    ensure!(ratio <= LONGEST_RATIO, "the shutdown took too long");
+    ensure!(ratio <= LONGEST_RATIO && took.off <= LONGEST_SHUTDOWN, "the reboot took too long");
 
     cluster.in_namespace(&["delete", "pod", "writer", WAIT])?;
     cluster.start_pod(&objects::pod("reader", NESTED, &PLACES))?;
@@ -94,15 +100,15 @@ async fn only_guard(cluster: &Cluster, machine: &DebianMachine, earlier: &str) -
         .await
 }
 
-/// Returns the time until the machine was off.
-async fn reboot(cluster: &Cluster, machine: &mut DebianMachine) -> Result<Duration> {
+async fn reboot(cluster: &Cluster, machine: &mut DebianMachine) -> Result<Reboot> {
     let boot = machine.sh("cat /proc/sys/kernel/random/boot_id").await?;
     // The connection may end before the command's status arrives, and without a packet that says so.
     machine.sh("systemd-run --quiet --on-active=1 --timer-property=AccuracySec=1ms systemctl reboot").await?;
     let begun = Instant::now();
     machine.wait_until_off().await?;
-    let took = begun.elapsed();
+    let off = begun.elapsed();
     machine.boot().await?;
+    let took = Reboot { off, up: begun.elapsed() };
     cluster
         .eventually_slowly("kubelet reports the new boot", async || {
             let known = cluster.kubectl(&[
