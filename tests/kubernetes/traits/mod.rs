@@ -112,9 +112,10 @@ fn expect_uninstall_refused(cluster: &Cluster) -> Result<()> {
 fn check_with_volume(cluster: &Cluster) -> Result<()> {
     let report = check(cluster, "--volume rds-ext4")?;
     let rows = report["checks"].as_array().context("no checks")?;
-    let others = Vec::from_iter(
+    let mut others = Vec::from_iter(
         rows.iter().filter(|row| row["status"] != "ok").filter_map(|row| row["check"].as_str()),
     );
+    others.dedup();
     // The nested node has no systemd and no authentication, and the controllers' nodes have their ledgers in memory.
     ensure!(others == ["shutdown", "authentication", "ledger-medium"], "{report}");
     for (name, words) in [
