@@ -25,11 +25,11 @@ impl Secret {
             text::read_text(path)
         };
         // The usual advice, to save it as UTF-8, would change a binary key.
-        let text = text.map_err(|error| match error.kind() {
-            ErrorKind::InvalidData => {
-                anyhow!("{FORM}. Do not convert a binary key; `cryptsetup luksAddKey` adds one of text")
+        let text = text.map_err(|error| {
+            if error.kind() != ErrorKind::InvalidData {
+                return error.into();
             }
-            _ => error.into(),
+            anyhow!("{FORM}. Do not convert a binary key; `cryptsetup luksAddKey` adds one of text")
         });
         let secret = text.and_then(|text| Self::parse(&text));
         secret.with_context(|| format!("--encryption-key {}", path.display()))
