@@ -45,6 +45,13 @@ pub struct Answer {
     pub state_hash: Option<String>,
     /// Of its program; empty before 0.4.0.
     pub version: Option<String>,
+    /// Empty before the replica has joined a cluster.
+    pub cluster_id: String,
+    /// Whether its own disk says that it is a voter.
+    pub is_voter: bool,
+    /// As in [`StatusReply`], like the next field.
+    pub recovery_order: String,
+    pub started_with_order: String,
     /// Set if there was no reply.
     pub error: Option<String>,
 }

@@ -32,7 +32,7 @@ pub use format::{MAX_ENTRY_BYTES, MAX_STATE_BYTES};
 pub use identity::Identity;
 pub use log::{LogStore, check_entry_size, check_membership_size};
 pub use machine::{MachineStore, hash_of};
-pub use store::Store;
+pub use store::{Store, set_aside};
 #[doc(hidden)]
 pub use sync::disable_sync;
 pub use types::{

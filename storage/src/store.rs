@@ -15,6 +15,7 @@ use crate::types::StoredMembership;
 const IDENTITY_FILE: &str = "identity";
 const LOG_DIR: &str = "log";
 const SNAPSHOTS_DIR: &str = "snapshots";
+const SET_ASIDE_DIR: &str = "set-aside";
 /// Maximum size of a `FORMAT` file, in bytes.
 const MAX_FORMAT_BYTES: u64 = 4096;
 /// Maximum size of the reason for abandoning a directory, in bytes.
@@ -84,6 +85,32 @@ impl Store {
             Some(_) | None => Ok(()),
         }
     }
+}
+
+/// Moves the directory's ledger to `set-aside/NAME` in it, unless that exists. The replica then starts as a new one. Returns whether
+/// this call has done it. Blocks.
+pub fn set_aside(dir: &Path, name: &str) -> Result<bool, StorageError> {
+    files::create_dir(dir)?;
+    let _lock = lock(dir)?;
+    let all = dir.join(SET_ASIDE_DIR);
+    let (done, begun) = (all.join(name), all.join(format!("{name}.incomplete")));
+    if fs::exists(&done).map_err(StorageError::io("check", &done))? {
+        return Ok(false);
+    }
+    files::create_dir(&all)?;
+    files::create_dir(&begun)?;
+    // In this order, what an interruption leaves is either the whole ledger, or is refused, or is none.
+    for entry in [SNAPSHOTS_DIR, LOG_DIR, LOST_FILE, ABANDONED_FILE, IDENTITY_FILE, FORMAT_FILE] {
+        let path = dir.join(entry);
+        if fs::exists(&path).map_err(StorageError::io("check", &path))? {
+            fs::rename(&path, begun.join(entry)).map_err(StorageError::io("move", &path))?;
+            files::sync_dir(&begun)?;
+            files::sync_dir(dir)?;
+        }
+    }
+    fs::rename(&begun, &done).map_err(StorageError::io("move", &begun))?;
+    files::sync_dir(&all)?;
+    Ok(true)
 }
 
 /// Empties an abandoned directory and returns the reason. The marker is removed last, so that the next start

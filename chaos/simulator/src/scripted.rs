@@ -204,7 +204,7 @@ pub fn the_attacher_repeats_a_publish_that_a_backup_has_caught() {
         let (_, backup) = futures::future::join(publish(&mut client, &volume), back_up).await;
         world.wipe_all_replicas();
         world.restore(backup).await;
-        world.objects().are_sidecars_stopped = false;
+        world.end_recovery_order();
         let needs_publish = leader(&world).read_local(|state| {
             state.volume(&volume.id).is_some_and(|it| it.needs_publish(node, state.clock()))
         });

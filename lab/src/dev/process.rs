@@ -70,6 +70,8 @@ impl Process {
         let child = Command::new(line.remove(0))
             .args(line)
             .args(&self.arguments)
+            // A cluster on a laptop needs no way back to an earlier release.
+            .env("RDS_CSI_FINALIZE_AFTER_HOURS", "0")
             .envs(self.environment.environment.iter().cloned())
             .stdin(Stdio::piped())
             .stdout(output)

@@ -221,6 +221,22 @@ pub trait LedgerBackups: Send + Sync {
     async fn store(&self, content: Vec<u8>, keep: u32) -> Result<(), BackendError>;
 }
 
+/// What a cluster leaves in its pool for a successor, and how that one clears the pool. A server before 0.5.0 rejects each call.
+#[async_trait]
+pub trait Succession: Send + Sync {
+    /// Stores these descriptions of volumes, and shows that the pool's owner is alive. Needs no term.
+    async fn describe(&self, descriptions: BTreeMap<VolumeId, String>) -> Result<(), BackendError>;
+
+    /// All of them, and the time since the owner has last called [`Succession::describe`]. Read-only.
+    async fn descriptions(&self) -> Result<(BTreeMap<VolumeId, String>, Duration), BackendError>;
+
+    /// The newest backup of the ledger, if there is one. Read-only.
+    async fn ledger_backup(&self) -> Result<Option<Vec<u8>>, BackendError>;
+
+    /// Idempotent, and needs no term. Fails with [`BackendError::Conflict`] unless an earlier owner of the pool made the export.
+    async fn end_former_export(&self, claimant: Claimant, export: &ExportId) -> Result<(), BackendError>;
+}
+
 /// Limits a volume's one export to some hosts.
 #[async_trait]
 pub trait HostLists: Send + Sync {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::{
     AttachmentExports, BackendError, BlockLists, Copies, Fencing, HostKeys, HostLists, Inspection,
-    LedgerBackups, Ownership, PairServer, PoolIdentity, StoredSnapshot, Trash, Volumes,
+    LedgerBackups, Ownership, PairServer, PoolIdentity, StoredSnapshot, Succession, Trash, Volumes,
 };
 
 /// One client of an appliance, with the abilities that the appliance has. They follow from the settings: sidecars ask for
@@ -20,6 +20,7 @@ pub struct Backend {
     pub copies: Option<Arc<dyn Copies>>,
     pub block_lists: Option<Arc<dyn BlockLists>>,
     pub ledger_backups: Option<Arc<dyn LedgerBackups>>,
+    pub succession: Option<Arc<dyn Succession>>,
     pub trash: Option<Arc<dyn Trash>>,
     pub keys: Option<Arc<dyn HostKeys>>,
     pub inspection: Option<Arc<dyn Inspection>>,
@@ -50,6 +51,7 @@ impl Backend {
             copies: None,
             block_lists: None,
             ledger_backups: None,
+            succession: None,
             trash: None,
             keys: None,
             inspection: None,

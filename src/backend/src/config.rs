@@ -1,7 +1,7 @@
 //! Settings of the connection to the appliance.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -205,8 +205,22 @@ pub(crate) struct Settings {
 #[derive(Clone)]
 pub(crate) struct Keys {
     pub(crate) private: Arc<PrivateKey>,
+    /// See [`rotated_key`]. It is tried first.
+    pub(crate) rotated: Option<Arc<PrivateKey>>,
     /// The server's host keys.
     pub(crate) hosts: Arc<[PublicKey]>,
+}
+
+/// The key of `kubectl rds rotate-key`. It lies beside the one of the settings, which a GitOps tool may keep or bring back.
+fn rotated_key(private_key_file: &Path) -> Option<PrivateKey> {
+    keys::private_key(&private_key_file.with_extension("rotated")).ok()
+}
+
+impl ApplianceConfig {
+    /// The public half of the key of `kubectl rds rotate-key`, as in a `.pub` file. This reads a file.
+    pub fn rotated_public_key(&self) -> Option<String> {
+        rotated_key(&self.private_key_file)?.public_key().to_openssh().ok()
+    }
 }
 
 /// Where the keys are read from.
@@ -224,7 +238,8 @@ impl KeySource {
         let hosts = self.host_keys(&mut errors);
         match keys::private_key(&self.private_key_file) {
             Ok(private) if errors.is_empty() => {
-                return Ok(Keys { private: Arc::new(private), hosts: hosts.into() });
+                let rotated = rotated_key(&self.private_key_file).map(Arc::new);
+                return Ok(Keys { private: Arc::new(private), rotated, hosts: hosts.into() });
             }
             Ok(_) => {}
             Err(error) => {

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 pub use abilities::{
     AttachmentExports, BlockLists, Copies, Fencing, HostKeys, HostLists, Inspection, IsUnneeded,
-    LedgerBackups, Ownership, PairServer, Trash, Volumes,
+    LedgerBackups, Ownership, PairServer, Succession, Trash, Volumes,
 };
 // The terms of the abilities, so that their callers need only this package.
 pub use appliance::*;

@@ -1,6 +1,7 @@
 //! The commands `controller` and `hand-over`.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
@@ -42,6 +43,12 @@ pub struct ReplicaArguments {
 pub struct ControllerArguments {
     #[command(flatten)]
     pub replica: ReplicaArguments,
+    /// After an upgrade, the earlier release can be installed again for this long, unless `ctl finalize-upgrade` ends that
+    #[arg(long, value_name = "HOURS", env = "RDS_CSI_FINALIZE_AFTER_HOURS", default_value_t = 72)]
+    pub finalize_after_hours: u32,
+    /// The file in which `kubectl rds` orders the recovery of the ledger; usually it does not exist
+    #[arg(long, value_name = "FILE", env = "RDS_CSI_RECOVERY_ORDER")]
+    pub recovery_order: Option<PathBuf>,
     /// Exit when standard input closes, so that the process does not outlive its parent
     #[arg(long, hide = true)]
     pub exit_with_parent: bool,
@@ -49,7 +56,11 @@ pub struct ControllerArguments {
 
 /// Runs a controller replica until a signal stops it.
 pub async fn run(arguments: &ControllerArguments) -> Result<(), Failure> {
-    let config = controller_config(&arguments.replica)?;
+    let config = ControllerConfig {
+        recovery_order: arguments.recovery_order.clone(),
+        finalize_after: Duration::from_secs(3_600) * arguments.finalize_after_hours,
+        ..controller_config(&arguments.replica)?
+    };
     let stop = stop_token(arguments.exit_with_parent)?;
     match open_files::raise_limit() {
         Ok(limit) => tracing::info!(limit, "open files limit (each node session needs one)"),

@@ -36,6 +36,7 @@ use crate::pools::export_check::ExportCheck;
 use crate::pools::orphans::{LeaderLookup, Orphans, Search};
 use crate::pools::{Appliance, Appliances, forecast, monitor, roster};
 use crate::pools::{comparison, executor};
+use crate::restore::order::Hold;
 use crate::restore::{RegularBackups, Restorer};
 
 pub struct Core {
@@ -107,6 +108,7 @@ impl Core {
             require_detach_proof: config.require_detach_proof,
             call_timeout: config.call_timeout(),
             metrics,
+            hold: Hold::default(),
         };
         let leader = LeaderService { sessions };
         let (orphans, orphan_settings) = (Orphans::new(service.appliances.clone()), config.orphans.clone());
@@ -208,7 +210,13 @@ impl Core {
         runner.on_appliance(
             "orphans",
             one,
-            Search { lookup, kubernetes, settings, orphans: self.orphans.clone() },
+            Search {
+                lookup,
+                kubernetes,
+                settings,
+                orphans: self.orphans.clone(),
+                hold: self.service.hold.clone(),
+            },
         );
         if one.backend().trash.as_ref().is_some_and(|trash| trash.is_optional()) {
             runner.on_appliance(

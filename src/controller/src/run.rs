@@ -13,7 +13,8 @@ use proto::leader::v1::leader_server::LeaderServer;
 use proto::node::v1::node_gateway_server::NodeGatewayServer;
 use proto::operator::v1::operator_server::OperatorServer;
 use replica::{
-    DEFAULT_SNAPSHOT_EVERY, PeerAddress, Replica, ReplicaConfig, RequireRole, RoleKind, Started, TlsFiles,
+    DEFAULT_SNAPSHOT_EVERY, Finalization, PeerAddress, Replica, ReplicaConfig, RequireRole, RoleKind,
+    Started, TlsFiles,
 };
 use thiserror::Error;
 use tls::{ClientCertificates, Tls};
@@ -24,6 +25,7 @@ use tonic::service::Routes;
 
 use crate::config::{ControllerConfig, LimitsConfig, count};
 use crate::core::{Core, Surroundings};
+use crate::csi_service::ControllerService;
 use crate::kubernetes::Kubernetes;
 use crate::kubernetes::hotplug;
 use crate::leading::{Panicked, Runner};
@@ -33,8 +35,10 @@ use crate::operator::view::View;
 use crate::operator::{CsiCaller, OperatorService};
 use crate::pools::Appliances;
 use crate::pools::admission::Admission;
+use crate::pools::descriptions::Describer;
 use crate::ports::grpc::Port;
 use crate::ports::http::Http;
+use crate::restore::order;
 use crate::status_page;
 
 /// How long to wait for open connections at shutdown.
@@ -70,6 +74,8 @@ pub enum RunError {
     Hotplug { address: String, reason: String },
     #[error("cannot serve the status page (setting status_page_address): {0}")]
     StatusPage(io::Error),
+    #[error("the order of a recovery: {0}")]
+    Order(String),
     #[error("kubernetes: {0}")]
     Kubernetes(#[from] observer::ConnectError),
     #[error("metrics: {0}")]
@@ -100,7 +106,11 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
     let listener = bounded_http::listen(config.listen)
         .await
         .map_err(|error| RunError::Peers { address: config.listen.to_string(), reason: error.to_string() })?;
-    let Started { replica, routes, tls } = Replica::start(replica_config(&config)).await?;
+    let obeyed = config.recovery_order.as_ref().map(|path| order::obey(path, &config.data_dir));
+    let started_with_order = obeyed.transpose().map_err(RunError::Order)?.flatten();
+    let finalization = Finalization::after(config.finalize_after);
+    let Started { replica, routes, tls } =
+        Replica::start(replica_config(&config, finalization.clone())).await?;
 
     let mut tasks = Tasks::default();
     let stop = tasks.stop.clone();
@@ -116,6 +126,8 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         metrics: metrics.clone(),
     };
     let core = Core::new(&config, replica.clone(), surroundings);
+    let hold = core.service.hold.clone();
+    hold.set(started_with_order.clone());
     let webhook = match &config.hotplug {
         Some(hotplug) => {
             let webhook = hotplug::webhook(hotplug, &kubernetes, &metrics);
@@ -133,18 +145,9 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         appliances: appliances.clone(),
         dead_nodes: core.dead_nodes.as_ref().map(|on| on.board.clone()),
         recovery: config.recovery.map(|recovery| recovery.mode),
+        hold,
     };
-    let mut runner = core.runner();
-    for appliance in appliances.iter() {
-        let admission = Admission { replica: replica.clone(), sessions: core.leader.sessions.clone() };
-        runner.on_appliance("admission", appliance, admission);
-    }
-    if let Some(client) = kubernetes.client.clone().filter(|_| has_linux_pool) {
-        let (observer, replica) = (kubernetes.observer.clone(), replica.clone());
-        runner.always("notes on volumes", async move {
-            observer.keep_notes(&client, || replica.status().leads()).await
-        });
-    }
+    let mut runner = runner_of(&core, &config, &kubernetes);
     let operator = OperatorService {
         replica: replica.clone(),
         orphans: core.orphans.clone(),
@@ -154,6 +157,8 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         csi,
         volumes: core.service.clone(),
         view: view.clone(),
+        started_with_order,
+        finalization,
     };
     tasks.running.spawn(serve_peers(&config, listener, tls.clone(), routes, operator, &core, stop.clone())?);
     let http = Http {
@@ -175,6 +180,32 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         server.controller(service.clone()).group_controller(service.clone()).snapshot_metadata(service);
     tasks.running.spawn(async move { Ok(server.serve(socket, stop).await?) });
     tasks.run_until_shutdown(&replica, &shutdown).await
+}
+
+/// With the core's loops, and those that the simulator does not have.
+fn runner_of(core: &Core, config: &ControllerConfig, kubernetes: &Kubernetes) -> Runner {
+    let ControllerService { replica, appliances, hold, .. } = &core.service;
+    let mut runner = core.runner();
+    for appliance in appliances.iter() {
+        let admission = Admission { replica: replica.clone(), sessions: core.leader.sessions.clone() };
+        runner.on_appliance("admission", appliance, admission);
+    }
+    if let Some(path) = config.recovery_order.clone() {
+        runner.always("order of a recovery", hold.clone().follow(path));
+    }
+    let linux_pools = Vec::from_iter(appliances.iter().filter(|one| one.backend().copies.is_some()));
+    if let Some(client) = kubernetes.client.clone().filter(|_| !linux_pools.is_empty()) {
+        let (observer, replica) = (kubernetes.observer.clone(), replica.clone());
+        for pool in linux_pools {
+            let describer =
+                Describer { replica: replica.clone(), observer: observer.clone(), hold: hold.clone() };
+            runner.on_appliance("descriptions", pool, describer);
+        }
+        runner.always("notes on volumes", async move {
+            observer.keep_notes(&client, || replica.status().leads()).await
+        });
+    }
+    runner
 }
 
 /// The controller's tasks, and the token that stops them.
@@ -242,7 +273,7 @@ impl Tasks {
     }
 }
 
-fn replica_config(config: &ControllerConfig) -> ReplicaConfig {
+fn replica_config(config: &ControllerConfig, finalization: Finalization) -> ReplicaConfig {
     let peers = config
         .peers
         .iter()
@@ -254,6 +285,7 @@ fn replica_config(config: &ControllerConfig) -> ReplicaConfig {
         tls: tls_files(config),
         timing: config.timing.into(),
         snapshot_every: DEFAULT_SNAPSHOT_EVERY,
+        finalization,
     }
 }
 

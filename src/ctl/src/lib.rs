@@ -32,7 +32,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use proto::operator::v1::{AddReplicaRequest, RemoveReplicaRequest, ReplaceReplicaRequest};
+use proto::operator::v1::{
+    AddReplicaRequest, RemoveReplicaRequest, ReplaceReplicaRequest, SurveyPoolsRequest,
+};
 use serde::Serialize;
 
 pub use access::{Access, AccessFile};
@@ -131,6 +133,14 @@ enum Action {
     /// The new ledger is made from the volumes in the pools, the objects in Kubernetes and the nodes'
     /// reports.
     Rebuild(recover::Rebuild),
+    /// Started by `kubectl rds recover-ledger` and its like: what the pools have, as JSON
+    #[command(hide = true)]
+    Survey {
+        #[arg(long)]
+        with_content: bool,
+    },
+    /// End an upgrade: the new features begin to work, and the earlier release can no longer be installed
+    FinalizeUpgrade,
     /// Measure a change of leader on this cluster
     #[command(subcommand)]
     Drill(drill::Drill),
@@ -259,11 +269,18 @@ async fn run_action(
         Action::Restore(restore) => {
             format_as(output, &restore.run(access, deadline).await?, recover::render_restore)
         }
-        Action::Adopt(import) => {
-            format_as(output, &import.adopt(access, deadline).await?, recover::render_import)
+        Action::Adopt(import) => import.adopt(access, deadline, output).await,
+        Action::Rebuild(rebuild) => rebuild.run(access, deadline, output).await,
+        Action::Survey { with_content } => {
+            let survey = async |client: &mut call::Client| {
+                client.survey_pools(SurveyPoolsRequest { with_content }).await
+            };
+            format_as(OutputFormat::Json, &call::any_replica(access, deadline, survey).await?, |_| {
+                String::new()
+            })
         }
-        Action::Rebuild(rebuild) => {
-            format_as(output, &rebuild.run(access, deadline).await?, recover::render_import)
+        Action::FinalizeUpgrade => {
+            format_as(output, &versions::finalize(access, deadline).await?, versions::render_finalized)
         }
         Action::Replicas { action } => {
             run_replica_action(access, deadline, action.unwrap_or(ReplicaAction::List), output).await

@@ -1,6 +1,7 @@
 //! `ctl backup`, `restore`, `adopt` and `rebuild`: transfers files to and from the controllers, which check
 //! them.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Read, Write};
 use std::path::Path;
@@ -13,14 +14,15 @@ use commands::table::Table;
 use flate2::bufread::GzDecoder;
 use linux::atomic;
 use proto::operator::v1::{
-    BackupRequest, FilePart, ListVolumesReply, RestorePart, RestoreReply, TakeInPart, TakeInReply,
+    BackupRequest, FetchBackupRequest, FilePart, ListVolumesReply, RestorePart, RestoreReply, TakeInPart,
+    TakeInReply, TakeInRow,
 };
 use text::units;
 use tonic::{Code, Status};
 
 use super::access::Access;
 use super::appliances::add_pool_column;
-use super::{call, render};
+use super::{OutputFormat, call, format_as, render};
 
 /// The file name for standard input or output.
 const STANDARD: &str = "-";
@@ -36,6 +38,9 @@ const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 pub(super) struct Backup {
     /// File to write, or - for standard output
     file: String,
+    /// Fetch the newest backup that this pool has; that needs no quorum [default: take one now]
+    #[arg(long, value_name = "NAME")]
+    from_pool: Option<String>,
     /// Accepted only to explain the mistake `backup restore FILE`.
     #[arg(hide = true)]
     rest: Option<String>,
@@ -61,6 +66,9 @@ pub(super) struct Import {
     /// Change the ledger; without this flag, only show the plan
     #[arg(long)]
     apply: bool,
+    /// Exit with 0 although --apply has refused volumes
+    #[arg(long)]
+    allow_refused: bool,
     /// Only this pool and its volumes; the others need not answer [default: all]
     #[arg(long = "pool", alias = "appliance", value_name = "NAME", value_parser = state_machine::ApplianceName::parse)]
     appliance: Option<state_machine::ApplianceName>,
@@ -74,12 +82,15 @@ pub(super) struct Rebuild {
     /// an object in the file has them. Add volumesnapshotcontents to the file
     #[arg(long)]
     drop_deleted: bool,
+    /// For `kubectl rds recover-cluster`, which first checks the former nodes, and asks
+    #[arg(long, hide = true)]
+    end_former_exports: bool,
 }
 
 impl Backup {
     /// Refuses `backup restore FILE`, which would write a file with the name `restore`.
     pub(super) fn check(&self) -> Result<(), Failure> {
-        let Self { file, rest } = self;
+        let Self { file, rest, .. } = self;
         if OTHER_COMMANDS.contains(&file.as_str()) {
             let operand = rest.as_deref().unwrap_or("FILE");
             return Err(Failure::Usage(vec![format!(
@@ -96,7 +107,10 @@ impl Backup {
     }
 
     pub(super) async fn run(&self, access: &Access, deadline: Duration) -> Result<String, Failure> {
-        let request = async |client: &mut call::Client| client.backup(BackupRequest {}).await;
+        let request = async |client: &mut call::Client| match self.from_pool.clone() {
+            Some(appliance) => client.fetch_backup(FetchBackupRequest { appliance }).await,
+            None => client.backup(BackupRequest {}).await,
+        };
         let mut parts = call::any_replica(access, deadline, request).await?;
         let mut file = Vec::new();
         while let Some(FilePart { data }) = parts.message().await.map_err(|status| failure_of(&status))? {
@@ -190,15 +204,48 @@ impl Restore {
 }
 
 impl Rebuild {
-    pub(super) async fn run(&self, access: &Access, deadline: Duration) -> Result<TakeInReply, Failure> {
-        let first = TakeInPart { rebuild: true, drop_deleted: self.drop_deleted, ..TakeInPart::default() };
-        self.import.run(access, deadline, first).await
+    pub(super) async fn run(
+        &self,
+        access: &Access,
+        deadline: Duration,
+        output: OutputFormat,
+    ) -> Result<String, Failure> {
+        let Self { import, drop_deleted, end_former_exports } = self.clone();
+        let first = TakeInPart { rebuild: true, drop_deleted, end_former_exports, ..TakeInPart::default() };
+        import.report(&import.run(access, deadline, first).await?, output, |_| true)
     }
 }
 
 impl Import {
-    pub(super) async fn adopt(&self, access: &Access, deadline: Duration) -> Result<TakeInReply, Failure> {
-        self.run(access, deadline, TakeInPart::default()).await
+    pub(super) async fn adopt(
+        &self,
+        access: &Access,
+        deadline: Duration,
+        output: OutputFormat,
+    ) -> Result<String, Failure> {
+        // A pool may also have the volumes of other installations.
+        self.report(&self.run(access, deadline, TakeInPart::default()).await?, output, |row| {
+            !row.has_no_object
+        })
+    }
+
+    /// Prints the reply and fails if it has left out a volume that `counts`.
+    fn report(
+        &self,
+        reply: &TakeInReply,
+        output: OutputFormat,
+        counts: fn(&TakeInRow) -> bool,
+    ) -> Result<String, Failure> {
+        let text = format_as(output, reply, render_import)?;
+        let refused = reply.rows.iter().filter(|row| row.verdict == "refused" && counts(row)).count();
+        if !reply.applied || self.allow_refused || refused == 0 {
+            return Ok(text);
+        }
+        commands::output::print(&text::printable(&text))?;
+        Err(anyhow::anyhow!(
+            "the import is incomplete: {refused} refused. Correct each, and repeat the command; --allow-refused accepts them"
+        )
+        .into())
     }
 
     async fn run(
@@ -252,7 +299,7 @@ pub(super) fn render_restore(reply: &RestoreReply) -> String {
     )
 }
 
-pub(super) fn render_import(reply: &TakeInReply) -> String {
+fn render_import(reply: &TakeInReply) -> String {
     let mut table = Table::new(["VOLUME", "SIZE", "VERDICT", "NODES", "WHY NOT", "WARNINGS"]);
     for row in &reply.rows {
         table.row([
@@ -271,13 +318,16 @@ pub(super) fn render_import(reply: &TakeInReply) -> String {
         "\nNothing was changed. Use --apply to carry out the verdicts `adopt`, `update` and `drop`.\n"
     };
     add_pool_column(&mut table, reply.rows.iter().map(|row| &row.appliance));
-    format!("{warnings}{}{note}", table.render())
+    let mut counts = BTreeMap::<_, usize>::new();
+    reply.rows.iter().for_each(|row| *counts.entry(&row.verdict).or_default() += 1);
+    let counts =
+        Vec::from_iter(counts.iter().map(|(verdict, count)| format!("{count} {verdict}"))).join(", ");
+    let summary = if counts.is_empty() { counts } else { format!("\nIn all: {counts}.\n") };
+    format!("{warnings}{}{summary}{note}", table.render())
 }
 
 #[cfg(test)]
 mod tests {
-    use proto::operator::v1::TakeInRow;
-
     use super::*;
 
     #[test]
@@ -322,7 +372,7 @@ mod tests {
     #[test]
     fn the_name_of_another_command_is_not_accepted_as_a_file_name() {
         let check = |file: &str, rest: Option<&str>| {
-            Backup { file: file.to_owned(), rest: rest.map(str::to_owned) }
+            Backup { file: file.to_owned(), from_pool: None, rest: rest.map(str::to_owned) }
                 .check()
                 .map_err(|why| why.to_string())
         };

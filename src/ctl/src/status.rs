@@ -104,6 +104,12 @@ fn report(results: Vec<(String, Result<StatusReply, Status>)>) -> Result<Report,
             applied_index: reply.and_then(|reply| reply.applied_index),
             state_hash: reply.map(|reply| reply.state_hash.clone()),
             version: reply.map(|reply| reply.version.clone()),
+            cluster_id: reply.map(|reply| reply.cluster_id.clone()).unwrap_or_default(),
+            is_voter: reply.is_some_and(|reply| {
+                reply.replicas.iter().any(|one| one.voter && one.id == reply.responder_id)
+            }),
+            recovery_order: reply.map(|reply| reply.recovery_order.clone()).unwrap_or_default(),
+            started_with_order: reply.map(|reply| reply.started_with_order.clone()).unwrap_or_default(),
             error: result.as_ref().err().map(call::describe),
         }
     };

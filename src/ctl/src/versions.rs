@@ -1,13 +1,20 @@
 //! The versions of the cluster's programs, and whether an upgrade is incomplete.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use proto::operator::v1::Appliance;
+use commands::Failure;
+use proto::operator::v1::{Appliance, FinalizeUpgradeReply, FinalizeUpgradeRequest};
 use proto::status::Report;
 use state_machine::CLUSTER_VERSION;
+use text::units;
+
+use super::{Access, call};
 
 /// The most names of one version in a sentence.
 const NAMES_SHOWN: usize = 6;
+/// Each replica gets a share of it, and the leader needs 8 s for a refusal.
+const MIN_FINALIZE_DEADLINE: Duration = Duration::from_secs(60);
 /// A new ledger has this cluster version until its first leader has raised it.
 const NEW_LEDGER_VERSION: u32 = 1;
 
@@ -71,12 +78,33 @@ pub(super) fn incomplete_upgrade(report: &Report) -> String {
     if programs.contains_key(proto::version::own())
         && (NEW_LEDGER_VERSION + 1..CLUSTER_VERSION).contains(&cluster_version)
     {
+        let when = match report.reply.finalizes_in_ms {
+            Some(ms) => {
+                format!("with `kubectl rds finalize-upgrade`, or by itself in {}", units::duration(ms))
+            }
+            None => "only once every replica runs this version and answers the leader".to_owned(),
+        };
         return format!(
-            "the cluster version is still {cluster_version}. It rises to {CLUSTER_VERSION} once every replica runs this \
-             version and answers the leader"
+            "the cluster version is still {cluster_version}: `helm rollback` works, and new features wait. It rises to \
+             {CLUSTER_VERSION} {when}"
         );
     }
     String::new()
+}
+
+pub(super) async fn finalize(access: &Access, deadline: Duration) -> Result<FinalizeUpgradeReply, Failure> {
+    let request = async |client: &mut call::Client| client.finalize_upgrade(FinalizeUpgradeRequest {}).await;
+    call::any_replica(access, deadline.max(MIN_FINALIZE_DEADLINE), request).await
+}
+
+pub(super) fn render_finalized(reply: &FinalizeUpgradeReply) -> String {
+    let FinalizeUpgradeReply { former_cluster_version: former, cluster_version: version } = reply;
+    if former == version {
+        return format!("the cluster version is {version} already\n");
+    }
+    format!(
+        "the cluster version has risen from {former} to {version}; the earlier release can no longer be installed\n"
+    )
 }
 
 #[cfg(test)]
@@ -95,9 +123,7 @@ mod tests {
             endpoint: format!("10.0.0.{id}:9810"),
             replica_id: version.map(|_| id),
             version: version.map(str::to_owned),
-            applied_index: None,
-            state_hash: None,
-            error: None,
+            ..Answer::default()
         };
         let member = |id| ReplicaStatus { id, name: format!("controller-{id}"), ..Default::default() };
         let node = |(version, number): (&&str, u32)| (format!("n{number}"), (*version).to_owned());

@@ -3,40 +3,19 @@
 
 use clap::{Arg, ArgAction, Command, ValueHint};
 
+use crate::ctl;
+
 /// The name under which the plugin completes: that of a link to it.
 pub(crate) const PROGRAM: &str = "kubectl_complete-rds";
 
 const WITH_FILES: &str = ":0\n";
 const WITHOUT_FILES: &str = ":4\n";
 
-/// The commands of `rds-csi ctl`. `tests/plugin` compares them with its help.
-const CTL: [(&str, &str); 21] = [
-    ("status", "Show the replicas and the leader"),
-    ("pools", "List the pools"),
-    ("pair", "Show a mirrored pair, or change its primary"),
-    ("volumes", "List the volumes"),
-    ("volume", "Show one volume"),
-    ("snapshots", "List the snapshots"),
-    ("migrations", "List running and recent migrations"),
-    ("nodes", "List the nodes"),
-    ("top", "Show the I/O of the volumes"),
-    ("trash", "List the deleted and replaced data that can come back"),
-    ("purge", "Remove an entry of the trash for good"),
-    ("orphans", "List orphaned volumes and snapshots"),
-    ("hotplug", "List attachment pods that cannot be deleted yet"),
-    ("detach", "Force-detach volumes from a node"),
-    ("recover", "Have a dead node's pods and VMs started elsewhere"),
-    ("drill", "Measure a change of leader"),
-    ("replicas", "List or change the members of the cluster"),
-    ("backup", "Write a backup of the ledger"),
-    ("restore", "Load a backup of the ledger"),
-    ("adopt", "Import volumes that the ledger lacks"),
-    ("rebuild", "Rebuild a lost ledger"),
-];
-
 pub(crate) fn choices(plugin: Command, words: &[String]) -> String {
     let (last, before) = words.split_last().map_or(("", words), |(last, before)| (last, before));
-    let mut root = plugin.subcommands(CTL.map(|(name, about)| of_ctl(name).about(about)));
+    let is_missing = |name: &str| !name.contains(' ') && plugin.find_subcommand(name).is_none();
+    let others = Vec::from_iter(ctl::commands().filter(|(name, _)| is_missing(name)).map(of_ctl));
+    let mut root = plugin.subcommands(others);
     root.build();
     // The flags that select the cluster are accepted everywhere.
     let flags = |command| {
@@ -71,11 +50,22 @@ pub(crate) fn choices(plugin: Command, words: &[String]) -> String {
     lines.concat() + WITHOUT_FILES
 }
 
-/// With the flag that all of them have.
-fn of_ctl(name: &'static str) -> Command {
-    let output =
-        Arg::new("output").short('o').long("output").help("Output format").value_parser(["table", "json"]);
-    Command::new(name).arg(output.action(ArgAction::Set))
+/// Reads a command of `ctl` out of its help.
+fn of_ctl((words, help): (&'static str, &'static str)) -> Command {
+    let flag = |line: &'static str| {
+        let (names, about) = line.trim_start().split_once("  ").unwrap_or((line.trim_start(), ""));
+        let (short, rest) = names.split_once("--").filter(|_| names.starts_with('-'))?;
+        let long = rest.split(' ').next().filter(|long| *long != "help")?;
+        let action = if rest.contains('<') { ArgAction::Set } else { ArgAction::SetTrue };
+        let flag = Arg::new(long).long(long).short(short.chars().nth(1)).help(about.trim()).action(action);
+        Some(if long == "output" { flag.value_parser(ctl::FORMATS) } else { flag })
+    };
+    let below = ctl::commands()
+        .filter(|(other, _)| other.rsplit_once(' ').is_some_and(|(parent, _)| parent == words));
+    Command::new(words.rsplit(' ').next().unwrap_or(words))
+        .about(help.lines().next().unwrap_or_default())
+        .args(help.lines().filter(|line| !line.starts_with("        ")).filter_map(flag))
+        .subcommands(below.map(of_ctl))
 }
 
 fn names(flag: &Arg) -> Vec<String> {

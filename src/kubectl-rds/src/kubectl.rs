@@ -76,13 +76,9 @@ impl Kubectl {
     }
 
     pub(crate) fn create(&self, objects: &[Value], flags: &[&str]) -> Result<()> {
-        let mut input = tempfile::tempfile()?;
-        input.write_all(
-            json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string().as_bytes(),
-        )?;
-        input.rewind()?;
-        output_with(self.command().args(["create", "--filename=-"]).args(flags), input.into(), TIMEOUT)
-            .map(drop)
+        let input =
+            input_of(json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string().as_bytes())?;
+        output_with(self.command().args(["create", "--filename=-"]).args(flags), input, TIMEOUT).map(drop)
     }
 
     /// Merges `change` into an object.
@@ -141,11 +137,22 @@ impl Kubectl {
         Ok(namespace.unwrap_or("rds-csi").to_owned())
     }
 
+    pub(crate) fn controller_pods(&self, namespace: &str) -> Result<Vec<Pod>> {
+        self.list(
+            &[
+                "pods",
+                "--namespace",
+                namespace,
+                &format!("{OF_DRIVER},app.kubernetes.io/component=controller"),
+            ],
+            |_| true,
+        )
+    }
+
     /// The first controller that runs a command. It need not be ready: without a quorum, none is.
     pub(crate) fn controller(&self) -> Result<Controller<'_>> {
         let namespace = self.driver_namespace()?;
-        let selector = format!("{OF_DRIVER},app.kubernetes.io/component=controller");
-        let mut pods: Vec<Pod> = self.list(&["pods", "--namespace", &namespace, &selector], |_| true)?;
+        let mut pods = self.controller_pods(&namespace)?;
         ensure!(
             !pods.is_empty(),
             "namespace {namespace} has no controller of rds-csi; if the driver is in another one, add --driver-namespace"
@@ -205,13 +212,20 @@ impl Controller<'_> {
         json::parse(&output_name(words), serde_json::from_str(&text).context("ctl printed no JSON")?)
     }
 
+    /// For a command that reads or writes a file, and may take this long. Returns its output.
+    pub(crate) fn ctl_with_file(&self, limit: Duration, words: &[&str], input: &[u8]) -> Result<Vec<u8>> {
+        let mut command = self.exec(&["--stdin"]);
+        command.args(["ctl", "--output=json"]).args(words).arg(format!("--deadline={}", limit.as_secs()));
+        bytes_of(&mut command, input_of(input)?, limit + TIMEOUT)
+    }
+
     pub(crate) fn ctl_json(&self, words: &[&str]) -> Result<Value> {
         let text = output(self.exec(&[]).args(["ctl", "--output=json"]).args(words))?;
         serde_json::from_str(&text).context("ctl printed no JSON")
     }
 
-    /// Runs `ctl` with the user's input and output, and returns its exit status.
-    pub(crate) fn pass_through(&self, words: &[&str]) -> Result<ExitCode> {
+    /// Runs `ctl` with the user's input and this output, and returns its exit status.
+    pub(crate) fn pass_through(&self, words: &[&str], output: Stdio) -> Result<ExitCode> {
         let is_watch = words.iter().any(|word| ["--watch", "-w"].contains(word));
         let has_terminal = io::stdin().is_terminal();
         // Only a command that reads gets the input, which may belong to a script's loop.
@@ -228,7 +242,7 @@ impl Controller<'_> {
             }
             _ => self.exec(&[]),
         };
-        let mut child = spawn(command.arg("ctl").args(words))?;
+        let mut child = spawn(command.arg("ctl").args(words).stdout(output))?;
         // `wait` would close it.
         let _input = child.stdin.take();
         let status = child.wait()?;
@@ -256,7 +270,7 @@ fn output_name(words: &[&str]) -> String {
     format!("the output of `ctl {}`", words.first().unwrap_or(&""))
 }
 
-fn spawn(command: &mut Command) -> Result<Child> {
+pub(crate) fn spawn(command: &mut Command) -> Result<Child> {
     command.spawn().with_context(|| format!("cannot run {}; is it in PATH?", command.get_program().display()))
 }
 
@@ -265,7 +279,18 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
     output_with(command, Stdio::null(), TIMEOUT)
 }
 
-fn output_with(command: &mut Command, input: Stdio, timeout: Duration) -> Result<String> {
+pub(crate) fn input_of(content: &[u8]) -> Result<Stdio> {
+    let mut file = tempfile::tempfile()?;
+    file.write_all(content)?;
+    file.rewind()?;
+    Ok(file.into())
+}
+
+pub(crate) fn output_with(command: &mut Command, input: Stdio, timeout: Duration) -> Result<String> {
+    Ok(String::from_utf8_lossy(&bytes_of(command, input, timeout)?).into_owned())
+}
+
+fn bytes_of(command: &mut Command, input: Stdio, timeout: Duration) -> Result<Vec<u8>> {
     let (stdout, stderr) = (tempfile::tempfile()?, tempfile::tempfile()?);
     command.stdin(input).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
     let (mut child, begun) = (spawn(command)?, Instant::now());
@@ -292,12 +317,16 @@ fn output_with(command: &mut Command, input: Stdio, timeout: Duration) -> Result
             .join("\n")
         );
     }
-    read(stdout)
+    read_bytes(stdout)
 }
 
-fn read(mut file: File) -> Result<String> {
+pub(crate) fn read(file: File) -> Result<String> {
+    Ok(String::from_utf8_lossy(&read_bytes(file)?).into_owned())
+}
+
+fn read_bytes(mut file: File) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.rewind()?;
     file.read_to_end(&mut bytes)?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    Ok(bytes)
 }

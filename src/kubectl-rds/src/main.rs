@@ -1,5 +1,5 @@
 //! `kubectl rds`: `rds-csi ctl` through the user's kubeconfig, a check of the cluster, a benchmark, explanations of
-//! claims, ways back to earlier data, and archives for bug reports.
+//! claims, ways back to earlier data, the commands for bad days, and archives for bug reports.
 //!
 //! Every request goes through `kubectl`, and `ctl` runs in a controller's pod. So the plugin supports each way to log in
 //! that kubectl does, and the operator's key never leaves the cluster.
@@ -8,26 +8,31 @@ mod bench;
 mod bundle;
 mod check;
 mod complete;
+mod ctl;
 mod entries;
 mod explain;
 mod json;
 mod kubectl;
 mod objects;
+mod page;
 mod pair;
 mod quantity;
+mod recovery;
 mod replacement;
 mod rollback;
 mod scratch;
 mod undelete;
+mod version;
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Result, ensure};
-use clap::{CommandFactory, Parser, Subcommand};
+use anyhow::Result;
+use clap::{Command, CommandFactory, FromArgMatches, Parser, Subcommand};
 use jiff::Timestamp;
 
+use ctl::command_first;
 use kubectl::Kubectl;
 
 /// The name of the CSI driver.
@@ -35,14 +40,7 @@ const DRIVER: &str = "rds.csi.srvlab.io";
 /// The name of the appliance of an installation that names none.
 const DEFAULT_APPLIANCE: &str = "default";
 
-/// Inspect and operate the CSI driver rds-csi
-#[derive(Debug, Parser)]
-#[command(
-    version = env!("BUILD_VERSION"),
-    bin_name = "kubectl rds",
-    after_help = "Every other command is passed to `rds-csi ctl` in a controller's pod; `kubectl rds ctl --help` lists them.
-
-Examples:
+const EXAMPLES: &str = "Examples:
   kubectl rds check --values server.yaml
   kubectl rds explain pvc my-disk -n my-vms
   kubectl rds bench rds-vm
@@ -51,8 +49,11 @@ Examples:
   kubectl rds volumes -o json
   kubectl rds undelete my-vms/my-disk
   kubectl rds rollback vm my-vm -n my-vms --to my-snapshot
-  kubectl rds backup - > ledger.backup"
-)]
+  kubectl rds backup - > ledger.backup";
+
+/// Inspect and operate the CSI driver rds-csi
+#[derive(Debug, Parser)]
+#[command(version = env!("BUILD_VERSION"), bin_name = "kubectl rds")]
 struct Arguments {
     #[command(flatten)]
     kubectl: Kubectl,
@@ -78,6 +79,18 @@ enum Action {
     /// Take a claim or a VM back to a snapshot, or undo that; the present data is kept in the trash
     #[command(subcommand)]
     Rollback(rollback::Subject),
+    /// Make the ledger again after two or all controllers have lost their disks; pods and VMs keep running
+    RecoverLedger(recovery::ledger::Options),
+    /// In a new cluster, take the pools of a lost one over, and give their volumes their claims again
+    RecoverCluster(recovery::cluster::Options),
+    /// Give a controller whose node is gone for good a new disk on another node
+    ReplaceController(recovery::controller::Options),
+    /// Give the controllers a new SSH key, and remove the old one from the servers
+    RotateKey(recovery::key::Options),
+    /// Open the leader's status page in a browser
+    Page(page::Options),
+    /// Show the versions of this plugin, the controllers, the servers and the nodes
+    Version(version::Options),
     /// Write an archive with settings, states, logs and events for a bug report; it reads no Secrets
     Bundle {
         /// A file that does not exist yet [default: rds-csi-TIME.tar.gz]
@@ -95,12 +108,22 @@ fn main() -> ExitCode {
         {
             print(&complete::choices(Arguments::command(), typed)).map(|()| ExitCode::SUCCESS)
         }
-        _ => run(Arguments::parse_from(own_flags_first(words.into_iter()))),
+        _ => {
+            let matches = with_all_commands().get_matches_from(own_flags_first(words.into_iter()));
+            run(Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()))
+        }
     };
     result.unwrap_or_else(|error| {
         eprintln!("error: {}", text::printable(&format!("{error:#}")));
         ExitCode::FAILURE
     })
+}
+
+/// The command line, whose help also lists the commands of `ctl`.
+fn with_all_commands() -> Command {
+    let command = Arguments::command();
+    let others = ctl::overview(&Vec::from_iter(command.get_subcommands().map(Command::get_name)));
+    command.after_help(format!("Commands that run in a controller's pod:\n{others}\n{EXAMPLES}"))
 }
 
 fn run(Arguments { kubectl, action }: Arguments) -> Result<ExitCode> {
@@ -116,12 +139,13 @@ fn run(Arguments { kubectl, action }: Arguments) -> Result<ExitCode> {
         Action::Undelete(options) => undelete::run(&kubectl, &options)?,
         Action::Rollback(subject) => print(&text::printable(&rollback::run(&kubectl, &subject)?))?,
         Action::Bundle { file } => print(&bundle::write(&kubectl, file)?)?,
-        Action::Ctl(words) => {
-            let words = command_first(&words);
-            check_files(&words)?;
-            let words = with_former_names(&words);
-            return kubectl.controller()?.pass_through(&Vec::from_iter(words.iter().map(String::as_str)));
-        }
+        Action::RecoverLedger(options) => recovery::ledger::run(&kubectl, &options)?,
+        Action::RecoverCluster(options) => recovery::cluster::run(&kubectl, &options)?,
+        Action::ReplaceController(options) => recovery::controller::run(&kubectl, &options)?,
+        Action::RotateKey(options) => recovery::key::run(&kubectl, &options)?,
+        Action::Page(options) => page::run(&kubectl, &options)?,
+        Action::Version(options) => version::run(&kubectl, &options)?,
+        Action::Ctl(words) => return ctl::run(&kubectl, &words),
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -139,6 +163,11 @@ fn place(namespace: Option<&str>) -> String {
 /// A time of `ctl`, to the second.
 fn time(unix_ms: u64) -> Timestamp {
     Timestamp::from_second((unix_ms / 1_000).cast_signed()).unwrap_or_default()
+}
+
+/// For a line with words from the cluster.
+fn say(line: &str) -> Result<()> {
+    print(&(text::printable(line) + "\n"))
 }
 
 fn print(text: &str) -> Result<()> {
@@ -165,47 +194,6 @@ fn own_flags_first(mut words: impl Iterator<Item = String>) -> Vec<String> {
         rest = command_first(&rest).into_iter().map(str::to_owned).collect();
     }
     [first, rest].concat()
-}
-
-/// Moves the flags before `ctl`'s command behind it.
-fn command_first(words: &[String]) -> Vec<&str> {
-    let mut words: Vec<&str> = words.iter().map(String::as_str).skip_while(|word| *word == "ctl").collect();
-    let mut flags = 0;
-    while let Some(flag) = words.get(flags).filter(|word| word.starts_with('-')) {
-        flags += if is_followed_by_value(flag) { 2 } else { 1 };
-    }
-    if flags < words.len() {
-        words.rotate_left(flags);
-    }
-    words
-}
-
-/// For a flag that may precede the command.
-fn is_followed_by_value(flag: &str) -> bool {
-    let is_long = flag.starts_with("--") && !flag.contains('=');
-    ["-o", "-n"].contains(&flag) || is_long && !["--watch", "--help", "--version"].contains(&flag)
-}
-
-/// Before 0.4.0, `ctl` knows only `appliances` and `--appliance`. Later releases have them as aliases.
-fn with_former_names(words: &[&str]) -> Vec<String> {
-    let has_flag = matches!(words, ["pair" | "adopt" | "rebuild", ..]);
-    let renamed = words.iter().copied().enumerate().map(|(index, word)| {
-        let is_command = index == 0 && word == "pools";
-        let is_flag = has_flag && (word == "--pool" || word.starts_with("--pool="));
-        if is_command || is_flag { word.replacen("pool", "appliance", 1) } else { word.to_owned() }
-    });
-    renamed.collect()
-}
-
-/// A backup that was written to a path would stay in the pod.
-fn check_files(words: &[&str]) -> Result<()> {
-    let has_file = matches!(words, ["backup" | "restore" | "adopt" | "rebuild", ..]);
-    ensure!(
-        !has_file || words.iter().any(|word| ["-", "--from-json=-", "--help", "-h"].contains(word)),
-        "this command runs in a controller's pod, which does not have your files; give `-` as the file and redirect, as in \
-         `kubectl rds backup - > FILE` or `kubectl rds restore - < FILE`"
-    );
-    Ok(())
 }
 
 #[cfg(test)]
@@ -235,27 +223,5 @@ mod tests {
             };
             assert_eq!(command_first(&words).join(" "), expected);
         }
-    }
-
-    #[test]
-    fn an_older_controller_gets_the_names_that_it_knows() {
-        for (line, expected) in [
-            ("pools -o json", "appliances -o json"),
-            ("pair --pool pools", "pair --appliance pools"),
-            ("rebuild --pool=pool", "rebuild --appliance=pool"),
-            ("volumes pools --pool", "volumes pools --pool"),
-        ] {
-            assert_eq!(with_former_names(&Vec::from_iter(line.split(' '))).join(" "), expected);
-        }
-    }
-
-    #[test]
-    fn a_path_that_would_be_in_the_pod_is_refused() {
-        assert!(check_files(&["backup", "ledger.backup"]).is_err());
-        assert!(check_files(&["backup", "-"]).is_ok());
-        let words = ["ctl", "--deadline", "60", "-ojson", "backup", "file"].map(str::to_owned);
-        assert!(check_files(&command_first(&words)).is_err());
-        assert!(check_files(&["volume", "backup"]).is_ok());
-        assert!(check_files(&["pair", "adopt"]).is_ok());
     }
 }

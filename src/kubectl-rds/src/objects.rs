@@ -61,6 +61,7 @@ partial! {
         resource_version: String,
         finalizers: Vec<String>,
     }
+    struct ConfigMap { data: Labels }
     struct Condition { r#type: String, status: String }
 
     struct ClaimSpec {

@@ -118,6 +118,7 @@ pub(crate) struct VolumeSpec {
     storage_class_name: Option<String>,
     access_modes: Option<Vec<String>>,
     mount_options: Option<Vec<String>>,
+    persistent_volume_reclaim_policy: Option<String>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -154,6 +155,7 @@ impl Watched for VolumeFact {
             class: object.spec.storage_class_name.unwrap_or_default(),
             access_modes: object.spec.access_modes.unwrap_or_default(),
             mount_options: object.spec.mount_options.unwrap_or_default(),
+            is_retained: object.spec.persistent_volume_reclaim_policy.as_deref() != Some("Delete"),
             note: object.metadata.annotations.as_ref().and_then(Note::read),
         })
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
 
+use crate::membership::finalization::Finalization;
 use crate::transport::codec::{MAX_ENTRIES_PER_APPEND, SNAPSHOT_CHUNK_BYTES};
 use crate::transport::identity::MAX_NAME_BYTES;
 use crate::transport::tls::TlsFiles;
@@ -37,6 +38,7 @@ pub struct ReplicaConfig {
     pub timing: Timing,
     /// Entries between two snapshots.
     pub snapshot_every: u64,
+    pub finalization: Finalization,
 }
 
 /// The part of the configuration that does not depend on the host.
@@ -49,12 +51,13 @@ pub struct Settings {
     pub timing: Timing,
     /// Entries between two snapshots.
     pub snapshot_every: u64,
+    pub finalization: Finalization,
 }
 
 impl From<ReplicaConfig> for Settings {
     fn from(config: ReplicaConfig) -> Self {
-        let ReplicaConfig { name, peers, timing, snapshot_every, data_dir: _, tls: _ } = config;
-        Self { name, peers, timing, snapshot_every }
+        let ReplicaConfig { name, peers, timing, snapshot_every, finalization, data_dir: _, tls: _ } = config;
+        Self { name, peers, timing, snapshot_every, finalization }
     }
 }
 
@@ -175,6 +178,7 @@ mod tests {
             peers: names.iter().map(peer).collect(),
             timing: Timing::default(),
             snapshot_every: DEFAULT_SNAPSHOT_EVERY,
+            finalization: Finalization::default(),
         }
     }
 

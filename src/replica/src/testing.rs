@@ -30,6 +30,7 @@ pub(crate) async fn opened(dir: &Path) -> Parts<TypeConfig> {
         tls: certificate(dir),
         timing: Timing::default(),
         snapshot_every: DEFAULT_SNAPSHOT_EVERY,
+        finalization: crate::Finalization::default(),
     };
     let host = Arc::new(Server::new(&config).unwrap());
     Parts::open(host, config.into(), Box::new(process_clock())).await.unwrap()

@@ -46,8 +46,16 @@ pub struct ServerArguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Make this machine a storage server, and print the Helm values for it. It can be repeated, and upgrades a static program
+    /// Make this machine a storage server, and print the Helm values for it. It can be repeated, and keeps a pool
     Setup(Box<setup::SetupArguments>),
+    /// Install this program for all pools of this machine, and check them. It touches no disk, and I/O goes on
+    Upgrade {
+        /// Show the plan, and change nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Let the controllers log in with this SSH key; `kubectl rds rotate-key` runs this
+    Authorize(setup::AuthorizeArguments),
     /// Undo the setup of one pool, and with the last one remove the program. The pool's data stays, unless --erase-disk is given
     Uninstall(setup::UninstallArguments),
     /// Carry one controller's requests from standard input to the pool's service; its SSH login runs this
@@ -143,6 +151,8 @@ pub async fn run(arguments: ServerArguments) -> Result<(), Failure> {
     match arguments.command {
         Command::Setup(setup) => setup.run(&instance, &path).await,
         Command::Uninstall(uninstall) => uninstall.run(&instance, &path),
+        Command::Upgrade { dry_run } => setup::upgrade(dry_run).await,
+        Command::Authorize(authorize) => Ok(authorize.run(&instance, &path)?),
         Command::Activate => Ok(setup::activate()?),
         Command::Login => service::login(&instance, &path).await,
         Command::Configured(action) => {

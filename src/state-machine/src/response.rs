@@ -128,7 +128,7 @@ pub enum Refusal {
     #[error("cannot import: {reason}")]
     Unsound { reason: String },
     #[error(
-        "the command requires cluster version {needed}, and the cluster has {current}; upgrade every replica first"
+        "the command requires cluster version {needed}, and the cluster has {current}; upgrade every replica first, and then run `kubectl rds finalize-upgrade`"
     )]
     VersionTooLow { needed: u32, current: u32 },
     #[error("{}", two_machines(node, boots))]

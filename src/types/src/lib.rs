@@ -4,6 +4,7 @@
 //! that a changed rule rebuilds neither the node plugin nor the server.
 
 mod access;
+mod description;
 mod free_text;
 mod host_key;
 mod host_secret;
@@ -20,6 +21,7 @@ mod trash;
 mod workloads;
 
 pub use access::{AccessMode, AccessType, AttachmentMode, FsType};
+pub use description::VolumeDescription;
 pub use free_text::{MAX_TEXT_CHARS, truncate};
 pub use host_key::HostKey;
 pub use host_secret::HostSecret;

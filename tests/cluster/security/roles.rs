@@ -225,6 +225,9 @@ fn calls() -> Vec<Call> {
         call!(Operator, OperatorClient.probe(proto::operator::v1::ProbeRequest {})),
         call!(Operator, OperatorClient.end_leadership(proto::operator::v1::EndLeadershipRequest::default())),
         call!(Operator, OperatorClient.backup(BackupRequest {})),
+        call!(Operator, OperatorClient.fetch_backup(proto::operator::v1::FetchBackupRequest::default())),
+        call!(Operator, OperatorClient.survey_pools(proto::operator::v1::SurveyPoolsRequest::default())),
+        call!(Operator, OperatorClient.finalize_upgrade(proto::operator::v1::FinalizeUpgradeRequest {})),
         call!(Operator, OperatorClient.restore(tokio_stream::iter([RestorePart::default()]))),
         call!(Operator, OperatorClient.take_in(tokio_stream::iter([TakeInPart::default()]))),
     ]

@@ -226,13 +226,20 @@ impl World {
         }
         self.count(Situation::LedgerRebuilt);
         self.servers().for_each(|on| self.fill_pool_for(on, 0));
-        self.objects().are_sidecars_stopped = false;
+        self.end_recovery_order();
         spawn_world(self.clone().end_exports_of_lost_ledger());
     }
 
-    /// The operator stops the sidecars, and deploys the newest version.
+    pub(crate) fn end_recovery_order(&self) {
+        self.objects().is_recovering = false;
+        (0..self.hosts.len())
+            .filter_map(|host| self.replica(host))
+            .for_each(|it| it.core.service.hold.set(None));
+    }
+
+    /// The operator orders a recovery, and deploys the newest version.
     pub(crate) fn wipe_all_replicas(&self) {
-        self.objects().are_sidecars_stopped = true;
+        self.objects().is_recovering = true;
         lock(&self.deployment).cluster_versions = [CLUSTER_VERSION; REPLICAS];
         for host in &self.hosts {
             host.wipe_after_exit();
@@ -344,7 +351,14 @@ impl World {
             sleep_ms(RETRY_MS).await;
             let name = only.filter(|on| self.is_listed(*on)).map(|on| self.appliances[on].name.to_string());
             let (appliance, data) = (name.unwrap_or_default(), self.objects().to_json());
-            let asked = TakeInPart { apply: true, rebuild: true, drop_deleted: true, appliance, data };
+            let asked = TakeInPart {
+                apply: true,
+                rebuild: true,
+                drop_deleted: true,
+                appliance,
+                data,
+                ..Default::default()
+            };
             let run =
                 |leader: Arc<Replica>| async move { leader.core.import(asked, OPERATOR, deadline()).await };
             let Ok(reply) = interrupt(&mut interruptions, self.command("rebuild", run)).await else {
@@ -376,7 +390,7 @@ impl World {
     }
 }
 
-/// Whether the reason for a refusal stays while the sidecars are stopped.
+/// Whether the reason for a refusal stays while the sidecars are held back.
 fn is_lasting(reason: &str) -> bool {
     !reason.starts_with("node ")
 }

@@ -162,7 +162,7 @@ impl Client {
         while attempts < MAX_ATTEMPTS && world.records().lost_ledger.is_some() {
             let leader = world.leader().and_then(|host| world.replica(host));
             let is_due =
-                leader.filter(|_| !world.objects().are_sidecars_stopped).map(|it| it.read_local(is_left_out));
+                leader.filter(|_| !world.objects().is_recovering).map(|it| it.read_local(is_left_out));
             match is_due {
                 Some(true) if self.publish_once(volume, node).await.is_err() => attempts += 1,
                 Some(_) => return,
@@ -412,7 +412,7 @@ impl Client {
     pub(crate) fn any_replica(&mut self) -> Option<Arc<Replica>> {
         let running: Vec<_> =
             (0..self.world.hosts.len()).filter_map(|host| self.world.replica(host)).collect();
-        self.rng.pick(&running).filter(|_| !self.world.objects().are_sidecars_stopped).cloned()
+        self.rng.pick(&running).cloned()
     }
 
     /// Makes one call to any running replica, which the history does not have.

@@ -23,8 +23,8 @@ pub(crate) struct Objects {
     pub(crate) attachments: BTreeMap<(VolumeId, NodeId), Option<Context>>,
     /// What a rebuild has refused for good: it is lost, or has no PersistentVolume.
     pub(crate) left_alone: BTreeSet<VolumeId>,
-    /// While the ledger is recovered.
-    pub(crate) are_sidecars_stopped: bool,
+    /// The order of a recovery exists. The sidecars go on calling.
+    pub(crate) is_recovering: bool,
 }
 
 impl Objects {

@@ -18,7 +18,7 @@ impl World {
     /// Whether a replica may lose data: all replicas run, the others have all of its data, and no other loss
     /// is pending.
     pub(crate) fn can_lose_replica(&self) -> bool {
-        self.are_replicas_ready() && !self.objects().are_sidecars_stopped
+        self.are_replicas_ready() && !self.objects().is_recovering
     }
 
     pub(crate) fn are_replicas_ready(&self) -> bool {

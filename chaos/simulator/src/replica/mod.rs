@@ -107,6 +107,7 @@ fn settings(world: &World, host: usize) -> Settings {
         peers: (0..world.hosts.len()).map(address_of).collect(),
         timing: Timing { heartbeat: ms(50), election_min: ms(150), election_max: ms(300) },
         snapshot_every: SNAPSHOT_EVERY,
+        finalization: replica::Finalization::default(),
     }
 }
 
@@ -129,6 +130,7 @@ pub(crate) async fn start(world: Arc<World>, host: usize) -> Result<Arc<Replica>
         orchestrator,
     );
     let core = core.expect("the metrics are valid");
+    core.service.hold.set(world.objects().is_recovering.then(|| "recover-ledger.1".to_owned()));
     // A simulated process is only ever killed.
     let loops = core.run(CancellationToken::new());
     spawn(async { loops.await.unwrap_or_else(|panicked| panic!("{panicked}")) });

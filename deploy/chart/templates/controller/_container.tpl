@@ -11,6 +11,12 @@
       valueFrom: {fieldRef: {fieldPath: metadata.name}}
     - name: RDS_CSI_LOG
       value: {{ .Values.controller.log | quote }}
+    - name: RDS_CSI_RECOVERY_ORDER
+      value: /etc/rds-csi/recovery-order
+    {{- if hasKey .Values.controller "finalizeAfterHours" }}
+    - name: RDS_CSI_FINALIZE_AFTER_HOURS
+      value: {{ int .Values.controller.finalizeAfterHours | quote }}
+    {{- end }}
   ports:
     - {name: gateway, containerPort: {{ .Values.controller.port }}, protocol: TCP}
     - {name: metrics, containerPort: 9809, protocol: TCP}

@@ -12,6 +12,16 @@ cluster's default class away: each volume is reserved for its claim. */}}
 {{ printf "%s-%d-%s" (include "rds-csi.ledgerClass" .root) .index (.node | lower | replace "_" "-") | trunc 253 | trimAll "-." }}
 {{- end }}
 
+{{/* `kubectl rds replace-controller` notes the new node on the former one's volume, so the values may be changed later. */}}
+{{- define "rds-csi.presentNode" -}}
+{{- $node := .node -}}
+{{- range until 8 -}}
+  {{- $volume := lookup "v1" "PersistentVolume" "" (include "rds-csi.ledgerVolume" (dict "root" $.root "index" $.index "node" $node)) -}}
+  {{- $node = dig "metadata" "annotations" "rds.csi.srvlab.io/replaced-by" $node $volume -}}
+{{- end -}}
+{{- $node -}}
+{{- end }}
+
 {{/* The label kubernetes.io/hostname of a node that is given by its name or by that label. A volume's affinity cannot use the
 name: Kubernetes ignores matchFields there. If Helm sees no nodes, as in `helm template`, the entry is taken as the label. */}}
 {{- define "rds-csi.hostnameOf" -}}

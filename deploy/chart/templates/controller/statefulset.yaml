@@ -118,6 +118,19 @@ spec:
               {{- range $secret, $own := $keys.own }}
               {{- include "rds-csi.keySource" (list $secret $own) | nindent 14 }}
               {{- end }}
+              # Only `kubectl rds` writes these two, so that no upgrade and no GitOps tool undoes its work.
+              - configMap:
+                  name: rds-csi-recovery
+                  optional: true
+                  items:
+                    - {key: order, path: recovery-order}
+              - secret:
+                  name: rds-csi-rotated-keys
+                  optional: true
+                  items:
+                    {{- range include "rds-csi.appliances" . | fromJsonArray }}
+                    - {key: {{ .name | quote }}, path: {{ .directory }}/rds-private-key.rotated}
+                    {{- end }}
         {{- if include "rds-csi.listsBlocks" . }}
         - name: changed-blocks
           secret: {secretName: {{ (.Values.snapshots.changedBlocksTls).secretName | default (include "rds-csi.blocks" .) }}, defaultMode: 288}

@@ -1,5 +1,6 @@
 {{- $hostnames := list }}
 {{- range $index, $node := .Values.raftData.nodes }}
+{{- $node = include "rds-csi.presentNode" (dict "root" $ "index" $index "node" $node) }}
 {{- $replica := dict "root" $ "index" $index "node" $node }}
 {{- $name := include "rds-csi.ledgerVolume" $replica }}
 {{- $pod := printf "%s-%d" (include "rds-csi.controller" $) $index }}

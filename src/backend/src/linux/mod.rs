@@ -9,6 +9,7 @@ mod ledger_backups;
 mod pair;
 mod program;
 mod queue;
+mod succession;
 mod trash;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -259,6 +260,7 @@ impl From<LinuxServer> for Backend {
             copies: Some(client.clone()),
             block_lists: Some(client.clone()),
             ledger_backups: Some(client.clone()),
+            succession: Some(client.clone()),
             trash: Some(client.clone()),
             keys: Some(client.clone()),
             inspection: Some(client.clone()),

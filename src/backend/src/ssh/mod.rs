@@ -192,14 +192,14 @@ impl Session {
         let host = PinnedHost { keys: keys.hosts };
         let mut handle =
             client::connect_stream(Arc::new(ssh), socket, host).await.map_err(|e| e.to_string())?;
-        let key = PrivateKeyWithHashAlg::new(keys.private, None);
-        let outcome =
-            handle.authenticate_publickey(settings.user.clone(), key).await.map_err(|e| e.to_string())?;
-        if outcome.success() {
-            Ok(handle)
-        } else {
-            Err(format!("the server rejected the SSH key of user {}", settings.user))
+        for key in keys.rotated.into_iter().chain([keys.private]) {
+            let outcome =
+                handle.authenticate_publickey(settings.user.clone(), PrivateKeyWithHashAlg::new(key, None));
+            if outcome.await.map_err(|e| e.to_string())?.success() {
+                return Ok(handle);
+            }
         }
+        Err(format!("the server rejected the SSH key of user {}", settings.user))
     }
 }
 

@@ -109,6 +109,12 @@ pub struct ControllerConfig {
     /// Limits for callers that are not authenticated yet.
     #[serde(default)]
     pub limits: LimitsConfig,
+    /// From the command line, as replicas of two releases share the file during an upgrade.
+    #[serde(skip)]
+    pub recovery_order: Option<PathBuf>,
+    /// The same.
+    #[serde(skip)]
+    pub finalize_after: Duration,
 }
 
 /// Orphans are volumes and files in a pool that are in neither the ledger nor a PersistentVolume. They

@@ -42,6 +42,7 @@ use crate::kubernetes::observe::Observe;
 use crate::metrics::Metrics;
 use crate::nodes::sessions::LeaderQueries;
 use crate::pools::{Appliance, Appliances};
+use crate::restore::order::Hold;
 pub(crate) use attachments::{await_recorded_grant, unconfirmed_cut};
 pub use ledger_limit::MAX_VOLUMES;
 pub(crate) use second_node::refusal_beside_holder;
@@ -63,6 +64,7 @@ pub struct ControllerService {
     pub(crate) require_detach_proof: bool,
     pub(crate) call_timeout: Duration,
     pub(crate) metrics: Metrics,
+    pub hold: Hold,
 }
 
 impl ControllerService {
@@ -145,6 +147,7 @@ const COPY_CAPABILITIES: [rpc::Type; 4] = [
 
 macro_rules! rpc {
     ($service:expr, $operation:literal, $method:ident, $request:expr) => {{
+        $service.hold.check()?;
         let deadline = deadline::of($request.metadata(), $service.call_timeout);
         let begun = tasks::now();
         let result = $service.$method($request.into_inner(), deadline).await;

@@ -68,7 +68,12 @@ impl ControllerService {
             accepted(self.propose(command, deadline).await?)?;
             tracing::warn!(by, volume = %id, "undeleted a volume");
         }
-        let mut created = self.volume_message(&volume, None)?;
+        self.source_of(&volume)
+    }
+
+    /// What a PersistentVolume needs that is made for an existing volume.
+    pub(crate) fn source_of(&self, volume: &Volume) -> Result<v1::UndeleteReply, Status> {
+        let mut created = self.volume_message(volume, None)?;
         // Its file system may have missed the last expansion.
         csi::context::mark_as_copy(&mut created.volume_context);
         Ok(v1::UndeleteReply {

@@ -36,6 +36,7 @@ pub(crate) fn problems(view: &View, measured: &[v1::Appliance]) -> Vec<v1::Probl
     };
     let mut problems = Problems::default();
     problems.add_controllers(&status);
+    problems.add_hold(view.hold.reason());
     problems.add_pools(&pools(view, &status, &ledger, measured));
     for pool in view.appliances.iter() {
         let (count, names) = pool.early_removals();

@@ -31,6 +31,12 @@ impl Problems {
         }
     }
 
+    pub(super) fn add_hold(&mut self, reason: Option<String>) {
+        if let Some(why) = reason {
+            self.add(Code::ImportUnfinished, "", &format!("nothing is created, attached or detached: {why}"));
+        }
+    }
+
     pub(super) fn add_pools(&mut self, pools: &[Pool]) {
         for Pool { name, outage, last_bytes, held_bytes, .. } in pools {
             if let Some(Outage { cause, seen_by }) = outage {

@@ -2,6 +2,7 @@
 
 mod detach;
 mod drill;
+mod finalize;
 mod holds;
 pub(crate) mod messages;
 mod recover;
@@ -14,7 +15,9 @@ use backend::pair::messages::OperatorAction;
 use observer::Webhook;
 use proto::operator::v1;
 use proto::operator::v1::operator_server::Operator;
-use replica::{MemberStatus, MembershipError, PeerAddress, Replica, ReplicaRole, ReplicaStatus, Role};
+use replica::{
+    Finalization, MemberStatus, MembershipError, PeerAddress, Replica, ReplicaRole, ReplicaStatus, Role,
+};
 use state_machine::{ApplianceName, IdError, LedgerTime, NodeId, State, VolumeId};
 use tasks::Instant;
 use tonic::{Request, Response, Status, Streaming};
@@ -49,6 +52,8 @@ pub(crate) struct OperatorService {
     pub(crate) csi: CsiCaller,
     pub(crate) volumes: ControllerService,
     pub(crate) view: View,
+    pub(crate) started_with_order: Option<String>,
+    pub(crate) finalization: Finalization,
 }
 
 impl OperatorService {
@@ -118,6 +123,30 @@ impl Operator for OperatorService {
         self.restorer.backup(state).map(Response::new)
     }
 
+    type FetchBackupStream = BackupStream;
+
+    async fn fetch_backup(
+        &self,
+        request: Request<v1::FetchBackupRequest>,
+    ) -> Result<Response<BackupStream>, Status> {
+        let pool = field("appliance", ApplianceName::parse(&request.get_ref().appliance))?;
+        self.restorer.fetch_backup(&pool).await.map(Response::new)
+    }
+
+    async fn survey_pools(
+        &self,
+        request: Request<v1::SurveyPoolsRequest>,
+    ) -> Result<Response<v1::SurveyPoolsReply>, Status> {
+        Ok(Response::new(self.volumes.survey(request.get_ref().with_content, deadline(&request)).await))
+    }
+
+    async fn finalize_upgrade(
+        &self,
+        request: Request<v1::FinalizeUpgradeRequest>,
+    ) -> Result<Response<v1::FinalizeUpgradeReply>, Status> {
+        self.finalize(&operator_name(&request)?, deadline(&request)).await.map(Response::new)
+    }
+
     async fn restore(
         &self,
         request: Request<Streaming<v1::RestorePart>>,
@@ -162,6 +191,9 @@ impl Operator for OperatorService {
             node_versions: self.view.node_versions(state),
             pool_id: state.appliance(&ApplianceName::default()).pool.map(String::from),
             findings: findings(&self.view.appliances, &replica, state),
+            recovery_order: self.view.hold.order().unwrap_or_default(),
+            started_with_order: self.started_with_order.clone().unwrap_or_default(),
+            finalizes_in_ms: self.finalizes_in(state).map(|left| left.as_millis() as u64),
             ledger_time_ms: state.clock().0,
             volumes: state.volumes().len() as u64,
             attachments: state.volumes().attachment_count() as u64,

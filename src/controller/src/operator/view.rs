@@ -23,6 +23,7 @@ use crate::operator::snapshots::names_message;
 use crate::pair::Arbiter;
 use crate::pools::appliance::{self, OPTIONAL_READ_TIMEOUT};
 use crate::pools::{Appliance, Appliances, roster};
+use crate::restore::order::Hold;
 
 /// How long the nodes may take to send their I/O counters.
 const IO_TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,6 +37,7 @@ pub(crate) struct View {
     pub(crate) dead_nodes: Option<Board>,
     /// `None` if the recovery of dead nodes is off.
     pub(crate) recovery: Option<RecoveryMode>,
+    pub(crate) hold: Hold,
 }
 
 /// The lists of those appliances that have answered.

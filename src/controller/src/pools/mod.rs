@@ -15,6 +15,7 @@ pub(crate) mod admission;
 pub(crate) mod appliance;
 pub(crate) mod choices;
 pub(crate) mod comparison;
+pub(crate) mod descriptions;
 mod early_removals;
 pub(crate) mod executor;
 pub(crate) mod expiry;

@@ -85,19 +85,31 @@ impl Restorer {
         let restorer = self.clone();
         let parts = async move {
             let file = restorer.encode(state).await.map_err(Status::resource_exhausted)?;
-            let starts = stream::iter((0..file.len()).step_by(PART_BYTES));
-            let part = move |start: usize| {
-                Ok(FilePart { data: file[start..file.len().min(start + PART_BYTES)].to_vec() })
-            };
-            Ok::<_, Status>(starts.map(part))
+            Ok::<_, Status>(parts_of(file))
         };
         Ok(stream::once(parts).try_flatten().boxed())
+    }
+
+    /// The newest one that the pool has.
+    pub(crate) async fn fetch_backup(&self, pool: &ApplianceName) -> Result<BackupStream, Status> {
+        let pool = self.appliances.require(pool)?;
+        let none = || Status::not_found(format!("pool {} has no backup of the ledger", pool.name));
+        let store = pool.backend().succession.as_ref().ok_or_else(none)?;
+        let file = store.ledger_backup().await.map_err(|error| pool.status_of(error))?;
+        Ok(parts_of(file.ok_or_else(none)?))
     }
 
     pub(crate) async fn encode(&self, state: State) -> Result<Vec<u8>, String> {
         let cluster_id = self.cluster_id();
         self.in_turn(move || encode(&state, cluster_id)).await
     }
+}
+
+fn parts_of(file: Vec<u8>) -> BackupStream {
+    let starts = stream::iter((0..file.len()).step_by(PART_BYTES));
+    starts
+        .map(move |start| Ok(FilePart { data: file[start..file.len().min(start + PART_BYTES)].to_vec() }))
+        .boxed()
 }
 
 fn object_count(state: &State) -> usize {

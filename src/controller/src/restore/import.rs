@@ -73,13 +73,13 @@ impl Restorer {
             .await
             .transpose()?
             .ok_or_else(|| Status::invalid_argument("the request has no Kubernetes objects"))?;
-        let TakeInPart { apply, rebuild, drop_deleted, appliance, data } = first;
+        let TakeInPart { apply, rebuild, drop_deleted, end_former_exports, appliance, data } = first;
         let chosen = self.chosen(&appliance)?;
         let objects = Objects::parse(&collect(&mut parts, data, |part| part.data).await?, csi::DRIVER_NAME)
             .map_err(|why| Status::invalid_argument(format!("the Kubernetes objects: {why}")))?;
         let from = truncate(format!("the pool and Kubernetes, requested by {operator}"));
         let request = Request { apply, rebuild, drop_deleted, objects, from, deadline };
-        let state = if apply && rebuild {
+        let mut state = if apply && rebuild {
             self.state_for_takeover(deadline).await?
         } else {
             self.state(deadline).await?
@@ -89,6 +89,15 @@ impl Restorer {
             surveys.push(self.survey(appliance, &state).await?);
         }
         let warnings = leave_out_foreign_pools(&mut surveys, &request);
+        // Before the plan, or a former node that is still connected would be imported as the volume's holder.
+        if apply && rebuild && end_former_exports {
+            self.take_over(&surveys, &state, rebuild, deadline).await?;
+            state = self.state(deadline).await?;
+            for survey in &mut surveys {
+                self.end_former_exports(survey, &state, &request.objects).await?;
+                *survey = self.survey(survey.appliance.clone(), &state).await?;
+            }
+        }
         let mut planned = Vec::new();
         for survey in &surveys {
             planned.extend(self.plan(survey, &surveys, &state, &request).await?);
@@ -279,6 +288,31 @@ impl Restorer {
             self.fence_off_lost_cluster(state, highest, deadline).await?;
             for survey in surveys {
                 self.take_pool(&survey.appliance, state, deadline).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the exports that neither the ledger nor an attached VolumeAttachment has. The server refuses those of its present owner.
+    async fn end_former_exports(
+        &self,
+        survey: &Survey,
+        state: &State,
+        objects: &Objects,
+    ) -> Result<(), Status> {
+        let Survey { appliance: on, inventory, .. } = survey;
+        let (Some(inventory), Some(server)) = (inventory, &on.backend().succession) else { return Ok(()) };
+        let claimant = self.claimant(on, state)?;
+        for (id, export) in inventory.exports.iter().filter(|(id, _)| state.is_inherited(id.generation)) {
+            let is_its_node = |node: &str| export.node.as_ref().is_none_or(|own| own.as_str() == node);
+            let volumes = objects.volumes_with(id.volume.as_str()).iter();
+            let mut attachments = volumes.flat_map(|volume| objects.attachments_of(volume));
+            let is_attached = attachments.any(|one| one.status.attached && is_its_node(&one.spec.node_name));
+            let mut known =
+                state.volume(&id.volume).into_iter().flat_map(|volume| volume.attachments.values());
+            if !is_attached && !known.any(|one| one.generation == id.generation) {
+                server.end_former_export(claimant.clone(), id).await.map_err(|error| on.status_of(error))?;
+                tracing::warn!(volume = %id.volume, node = ?export.node, "ended an export of the former cluster");
             }
         }
         Ok(())

@@ -4,7 +4,7 @@ use backend::{Backend, BackendError, Inventory, Presence};
 use proto::operator::v1::TakeInRow;
 use state_machine::{ApplianceName, Command};
 
-use super::import_rules::{Facts, Row, Verdict, evaluate};
+use super::import_rules::{Facts, NO_OBJECT, Row, Verdict, evaluate};
 use super::since_backup::{Correction, corrections, deleted_snapshots, deleted_volumes};
 
 #[derive(Debug)]
@@ -53,7 +53,9 @@ impl Planner<'_> {
         let (first, description) = correction.map(|it| (it.command, it.description)).unzip();
         warnings.extend(description);
         let node_ids = nodes.iter().map(ToString::to_string).collect();
-        let row = TakeInRow { node_ids, reasons, warnings, ..self.row(id, planned, size_bytes) };
+        let has_no_object = reasons.iter().any(|why| why == NO_OBJECT);
+        let row =
+            TakeInRow { node_ids, reasons, warnings, has_no_object, ..self.row(id, planned, size_bytes) };
         Planned { row, done, commands: first.into_iter().chain(command).collect() }
     }
 

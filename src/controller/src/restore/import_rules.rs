@@ -20,6 +20,8 @@ use state_machine::{
 use super::objects::{CsiSource, Objects, PersistentVolume, VolumeAttachment};
 use crate::nodes::sessions::ConnectionState;
 
+pub(super) const NO_OBJECT: &str = "the pool has it, but no PersistentVolume refers to it";
+
 /// The reports about each volume, by node. A node that is missing was not asked.
 pub(super) type NodeReports = BTreeMap<VolumeId, BTreeMap<NodeId, ConnectionState>>;
 
@@ -75,10 +77,7 @@ pub(super) fn evaluate(facts: &Facts<'_>) -> Vec<Row> {
     });
     rows.extend(without_object.map(|disk| Row {
         size_bytes: disk.size_bytes,
-        ..Row::refused(
-            disk.volume.as_str(),
-            "the pool has it, but no PersistentVolume refers to it".to_owned(),
-        )
+        ..Row::refused(disk.volume.as_str(), NO_OBJECT.to_owned())
     }));
     rows.sort_by(|one, other| one.id.cmp(&other.id));
     rows

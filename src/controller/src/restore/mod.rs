@@ -16,8 +16,10 @@ mod import;
 mod import_plan;
 mod import_rules;
 mod objects;
+pub(crate) mod order;
 mod schedule;
 mod since_backup;
+mod survey;
 mod takeover;
 #[cfg(test)]
 mod tests;

@@ -15,6 +15,10 @@ impl Restorer {
             .map_err(|error| on.status_of(error))
     }
 
+    pub(super) fn claimant(&self, on: &Appliance, state: &State) -> Result<Claimant, Status> {
+        Ok(Claimant { cluster: self.member(on)?.cluster, pool: state.appliance(&on.name).pool })
+    }
+
     async fn identity(&self, on: &Appliance) -> Result<Option<PoolIdentity>, Status> {
         on.backend().identity().await.map_err(|error| unreached(on, &error))
     }
@@ -25,7 +29,7 @@ impl Restorer {
         on: &Appliance,
         state: &State,
     ) -> Result<Option<String>, Status> {
-        let claimant = Claimant { cluster: self.member(on)?.cluster, pool: state.appliance(&on.name).pool };
+        let claimant = self.claimant(on, state)?;
         let found = self.identity(on).await?.unwrap_or_default();
         Ok(found.admit(Some(&claimant)).err().map(|error| error.to_string()))
     }

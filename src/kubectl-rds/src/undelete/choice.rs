@@ -83,7 +83,7 @@ impl Wanted {
     }
 
     /// Why this is not the state that its VM had last.
-    fn outdated(&self) -> Option<&'static str> {
+    pub(super) fn outdated(&self) -> Option<&'static str> {
         self.state_of()?;
         let labels = &self.details.labels;
         if self.details.is_superseded {
@@ -153,7 +153,7 @@ fn is_label(text: &str) -> bool {
 }
 
 /// Whether CDI has used the claim or snapshot only during an import or a clone, as `prime-UID-scratch`.
-fn is_temporary(name: &str) -> bool {
+pub(super) fn is_temporary(name: &str) -> bool {
     let name = name.strip_suffix("-scratch").unwrap_or(name);
     let uid = ["prime-", "tmp-pvc-", "tmp-source-pvc-", "tmp-snapshot-"]
         .iter()

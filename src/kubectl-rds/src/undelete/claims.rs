@@ -143,14 +143,14 @@ fn begin(cluster: Cluster<'_>, step: &Step, volume: &UndeleteReply) -> Result<()
 
 /// Otherwise a server-side apply of the old manifest conflicts with the claim's creator. An empty list would not do: Kubernetes
 /// then invents a manager for all fields.
-fn disown(kubectl: &Kubectl, wanted: &Wanted) -> Result<()> {
+pub(super) fn disown(kubectl: &Kubectl, wanted: &Wanted) -> Result<()> {
     let only_volume = json!({"manager": "rds-csi", "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1",
                              "fieldsV1": {"f:spec": {"f:volumeName": {}}}});
     patch(kubectl, wanted, &json!({"metadata": {"managedFields": [only_volume]}}))
 }
 
 /// Kubernetes refuses this if the claim has got a volume meanwhile, or is another one. Afterwards it binds no other volume.
-fn reserve(kubectl: &Kubectl, wanted: &Wanted, claim: &Claim) -> Result<()> {
+pub(super) fn reserve(kubectl: &Kubectl, wanted: &Wanted, claim: &Claim) -> Result<()> {
     let mut annotations =
         cdi::marks(claim.name(), &claim.metadata.annotations, claim.spec.data_source_ref.as_ref());
     annotations.extend(objects::identity(wanted));

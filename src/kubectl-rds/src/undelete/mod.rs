@@ -6,6 +6,7 @@ mod arrivals;
 mod cdi;
 mod choice;
 mod claims;
+pub(crate) mod described;
 mod objects;
 mod places;
 mod snapshots;
@@ -23,7 +24,7 @@ use types::TrashDetails;
 
 use crate::kubectl::{CTL_DEADLINE, Controller, Kubectl};
 use crate::objects::{Object, StorageClass};
-use crate::{DRIVER, appliance_or_default};
+use crate::{DRIVER, appliance_or_default, say};
 use choice::Choice;
 use places::{Place, Step};
 
@@ -137,7 +138,7 @@ impl Plan {
                 step.wanted
             );
         }
-        let vms = vms::identities(cluster.kubectl, &steps, options)?;
+        let vms = vms::identities(cluster.kubectl, &steps, options.replace)?;
         Ok(Self { new_namespaces, steps, vms, snapshots, failures: lost })
     }
 
@@ -174,10 +175,6 @@ impl Plan {
         }
         Ok(self.failures)
     }
-}
-
-fn say(line: &str) -> Result<()> {
-    crate::print(&(text::printable(line) + "\n"))
 }
 
 fn missing_namespaces(

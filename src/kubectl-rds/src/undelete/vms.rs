@@ -9,8 +9,8 @@ use serde_json::json;
 use types::VmIdentity;
 
 use super::choice::Wanted;
+use super::objects;
 use super::places::{self, Place, Step};
-use super::{Options, objects};
 use crate::kubectl::{Kubectl, OF_DRIVER};
 use crate::objects::{Claim, REPLACED_STATE, REPLACED_UUID, VMIS, VMS, Vm, Vmi, WebhookConfiguration};
 use crate::time;
@@ -88,7 +88,7 @@ fn was_created_again(kubectl: &Kubectl, state: &Wanted, name: &str, all: &[Wante
 }
 
 /// Those that a VM is to get, now or when it is created. Fails if one cannot get it.
-pub(super) fn identities(kubectl: &Kubectl, steps: &[Step], options: &Options) -> Result<Vec<Identity>> {
+pub(super) fn identities(kubectl: &Kubectl, steps: &[Step], may_replace: bool) -> Result<Vec<Identity>> {
     let mut found: Vec<Identity> = Vec::new();
     // The states come first, and decide.
     for Step { wanted, place, .. } in steps {
@@ -111,7 +111,7 @@ pub(super) fn identities(kubectl: &Kubectl, steps: &[Step], options: &Options) -
             present_uuid: vm.map(|vm| vm.firmware().uuid.clone()),
         };
         ensure!(
-            options.replace || !identity.needs_change(),
+            may_replace || !identity.needs_change(),
             "the VM {namespace}/{name} was created again, with another firmware UUID; add --replace to give it the old one, \
              or add --to-name or --to-namespace"
         );

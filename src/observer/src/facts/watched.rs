@@ -68,6 +68,8 @@ pub(crate) struct VolumeFact {
     pub(crate) class: String,
     pub(crate) access_modes: Vec<String>,
     pub(crate) mount_options: Vec<String>,
+    /// The reclaim policy is not `Delete`.
+    pub(crate) is_retained: bool,
     pub(crate) note: Option<Note>,
 }
 

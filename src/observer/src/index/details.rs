@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use types::{TrashDetails, VM_STATE_LABEL, VmIdentity, VolumeId};
+use types::{TrashDetails, VM_STATE_LABEL, VmIdentity, VolumeDescription, VolumeId, VolumeParameters};
 
 use super::Index;
 use crate::facts::{
@@ -91,6 +91,41 @@ impl Index {
             is_outdated.then(|| (volume.name.clone(), note))
         };
         self.volumes.last_in(None).filter_map(outdated).take(limit).collect()
+    }
+
+    /// The volume's description for its pool. Absent: no PersistentVolume names a claim for it. It reads no other volume's objects,
+    /// so the VM is that of the note.
+    pub fn description(&self, volume: &VolumeId, parameters: &VolumeParameters) -> Answer<VolumeDescription> {
+        Answer::of(self.find_description(volume, parameters))
+    }
+
+    fn find_description(
+        &self,
+        volume: &VolumeId,
+        parameters: &VolumeParameters,
+    ) -> Result<Option<VolumeDescription>, UnknownReason> {
+        self.volumes.current()?;
+        let is_bound = self.existing_claim(volume)?.is_some();
+        let mut facts = self.volumes.last_in(Some(volume.as_str()));
+        let (Some(fact), Some(claim)) =
+            (facts.find(|fact| fact.claim.is_some()), self.former_claim(volume).known())
+        else {
+            return Ok(None);
+        };
+        let note = self.note_for(fact, &Users::new());
+        let details = note.as_ref().and_then(|note| note.details.as_ref()?.parse());
+        let details = details.unwrap_or(TrashDetails { is_partial: true, ..TrashDetails::default() });
+        let ClaimUse { vm, is_superseded, .. } = note.map(|note| note.used).unwrap_or_default();
+        let present = self.claims.last_of(&claim.namespace, &claim.name).filter(|_| is_bound);
+        let is_superseded =
+            is_superseded || present.zip(vm.as_ref()).is_some_and(|(it, vm)| self.has_newer_state(it, vm));
+        Ok(Some(VolumeDescription {
+            parameters: parameters.clone(),
+            is_bound,
+            claim,
+            is_retained: fact.is_retained,
+            details: TrashDetails { vm, is_superseded, ..details },
+        }))
     }
 
     /// The identity that the VM had before its claims were undeleted. `disks` are the claims that it names.

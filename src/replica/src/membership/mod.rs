@@ -7,6 +7,7 @@
 //! Each change is bound to the term and to the membership that it was decided on.
 
 pub(crate) mod bootstrap;
+pub(crate) mod finalization;
 pub(crate) mod past_members;
 pub(crate) mod report;
 
@@ -22,7 +23,7 @@ use proto::peer::v1::change_membership_request::Change as WireChange;
 use proto::peer::v1::{
     AdoptRequest, ChangeMembershipRequest, IdentifyRequest, ReplicaAddress, change_membership_reply,
 };
-use state_machine::{Command, State};
+use state_machine::{Command, FIRST_VERSION, State};
 use storage::{LogId, Membership, ReplicaNode, check_membership_size};
 use tasks::Instant;
 
@@ -241,17 +242,23 @@ impl<C: ReplicaTypes> Members<C> {
         if present >= common || !view.committed || view.joint {
             return;
         }
+        let finalization = &self.local.settings.finalization;
         for member in view.members.iter().filter(|member| member.id != self.local.id) {
             let peer = PeerAddress { name: member.name.clone(), address: member.address.clone() };
             match identify::<C>(&self.local.host, &peer, IdentifyRequest::default(), IDENTIFY_TIMEOUT).await {
                 Ok(report) if report.replica_id == member.id => {
                     common = common.min(report.newest_cluster_version);
                 }
-                // A member that does not answer may run an older program.
-                Ok(_) | Err(_) => return,
+                Ok(_) | Err(_) => return finalization.note_silent(&member.name),
+            }
+            if common <= present {
+                return finalization.note_old(&member.name);
             }
         }
-        if common <= present || state_machine::check_version(common).is_err() {
+        // A new ledger has no earlier release to go back to.
+        if state_machine::check_version(common).is_err()
+            || (present != FIRST_VERSION && !finalization.is_due())
+        {
             return;
         }
         let command = Command::SetClusterVersion { version: common };

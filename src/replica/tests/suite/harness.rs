@@ -204,6 +204,7 @@ impl Cluster {
             peers,
             timing: TIMING,
             snapshot_every: self.snapshot_every,
+            finalization: replica::Finalization::default(),
         }
     }
 

@@ -9,12 +9,16 @@
 //! - `encryption`, `luks`, `crypttab`, `secret`, `locked`: LUKS below the pool. Its inside is examined once it is unlocked
 //! - `activation`: the last change, for all pools: the running processes become those of the installed program
 //! - `step`, `system`: the changes; this machine's tools and files
+//! - `kept_settings`: on a new system, the settings that the pool had
+//! - `upgrade`, `authorize`: the parts that replace the program, and the controllers' key
 //! - `uninstall`, `erasure`: the way back
 //! - `values`: what the cluster needs to know
 
 mod activation;
+mod authorize;
 mod disk;
 pub(super) mod encryption;
+mod kept_settings;
 mod kernel;
 mod login;
 mod network;
@@ -26,6 +30,7 @@ mod software;
 mod step;
 mod system;
 mod uninstall;
+mod upgrade;
 mod values;
 
 use std::fs::{File, TryLockError};
@@ -43,10 +48,13 @@ use types::{ApplianceName, HostAddress};
 use super::SETTINGS;
 use super::instance::{self, Instance};
 pub(super) use activation::{activate, restart_service};
+pub(super) use authorize::AuthorizeArguments;
 use encryption::secret::Secret;
 use pair::invitation::Invitation;
+use protection::Protection;
 use step::Step;
 pub(super) use uninstall::UninstallArguments;
+pub(super) use upgrade::upgrade;
 use values::{Endpoint, Login, Servers, Values};
 
 const LOCK: &str = "/run/rds-csi-setup.lock";
@@ -138,6 +146,7 @@ impl SetupArguments {
         carry_out(&plan.steps, &config).await?;
         // With the table of a pair that the steps have made.
         let config = super::read(instance, settings).map_err(Failure::Usage)?;
+        values.follow(&config);
         let mut findings = storage_server::check(&config, &instance.authorized_keys());
         findings.extend(encryption::locked::finding(instance));
         findings.push(login::try_out(&instance.user()));
@@ -221,6 +230,11 @@ impl SetupArguments {
         if !is_paired && let Some(disk) = &device {
             plan.add(pool::examine(disk, &config).await);
         }
+        if !is_pair {
+            let address = endpoint.as_ref().and_then(Endpoint::ip);
+            let steps = kept_settings::examine(&plan.steps, instance, &config, address);
+            plan.add(steps);
+        }
         if let Some(key) = &inputs.key {
             login::examine(&mut plan, instance, key);
         }
@@ -278,8 +292,9 @@ async fn carry_out(steps: &[Step], config: &ServerConfig) -> Result<()> {
         say(&format!("step {number} of {}: {step}", steps.len()));
         let done = step.apply(&config).await;
         done.with_context(|| format!("step {number} failed; correct the cause, and run setup again"))?;
-        if let Step::Protect(protection) = step {
-            config = protection.result()?;
+        if let Step::Protect(Protection { instance, .. }) | Step::RestoreSettings(instance, _) = step {
+            config = super::read(instance, &instance.settings())
+                .map_err(|mistakes| anyhow!(mistakes.join("; ")))?;
         }
     }
     Ok(())

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use storage_server::{ServerConfig, pair};
 
 use super::pair::PairStep;
@@ -15,7 +15,7 @@ use crate::instance::Instance;
 use crate::setup::pair::invitation::Invitation;
 
 pub(super) struct Protection {
-    instance: Instance,
+    pub(super) instance: Instance,
     listen: SocketAddr,
     /// If the kernel can authenticate, which is known only once its module is loaded.
     require_authentication: bool,
@@ -51,7 +51,7 @@ pub(super) fn examine(
     let (require_authentication, only_nodes) = invitation
         .map_or((require_authentication, true), |other| (other.require_authentication, other.only_nodes));
     let path = instance.settings();
-    if system::read(&path)?.is_some_and(|found| found != unedited(instance, config.listen).into_bytes()) {
+    if is_edited(instance, config)? {
         if only_nodes && !config.only_nodes {
             plan.warnings.push(format!(
                 "{} was edited, and stays as it is; to close the pool, set listen, only_nodes and require_authentication",
@@ -69,6 +69,11 @@ pub(super) fn examine(
     Ok(())
 }
 
+pub(super) fn is_edited(instance: &Instance, config: &ServerConfig) -> Result<bool> {
+    Ok(system::read(instance.settings())?
+        .is_some_and(|found| found != unedited(instance, config.listen).into_bytes()))
+}
+
 fn unedited(instance: &Instance, listen: SocketAddr) -> String {
     new_settings(instance, listen.is_ipv6(), listen.port())
 }
@@ -80,12 +85,6 @@ impl Protection {
         // The package may have started the service, which reads `listen` only once.
         tool("systemctl", &["try-restart", &self.instance.pool_unit()]).succeeds();
         Ok(())
-    }
-
-    /// The settings after [`Protection::apply`].
-    pub(super) fn result(&self) -> Result<ServerConfig> {
-        crate::read(&self.instance, &self.instance.settings())
-            .map_err(|mistakes| anyhow!(mistakes.join("; ")))
     }
 
     fn text(&self, before: SocketAddr, can_authenticate: bool) -> String {

@@ -204,6 +204,19 @@ pub(super) fn examine_files(plan: &mut Plan, instance: &Instance, config: &Serve
         }
         return;
     }
+    examine_static_files(plan, is_installed);
+}
+
+pub(super) fn examine_upgrade(plan: &mut Plan) {
+    let Some(is_installed) = plan.accept(is_this_program_installed()) else { return };
+    if !tool("dpkg-query", &["--search", PROGRAM]).succeeds() {
+        examine_static_files(plan, is_installed);
+    } else if !is_installed {
+        plan.problems.push(format!("{PROGRAM} belongs to a package; install the new package instead"));
+    }
+}
+
+fn examine_static_files(plan: &mut Plan, is_installed: bool) {
     if !is_installed {
         plan.add(refuse_downgrade().map(|()| vec![Step::InstallProgram]));
     }

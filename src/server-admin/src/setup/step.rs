@@ -1,6 +1,7 @@
 //! The changes of a plan. Each may be interrupted at any point, and repeated.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
@@ -9,6 +10,7 @@ use uuid::Uuid;
 
 use super::activation;
 use super::disk::Disk;
+use super::kept_settings;
 use super::kernel::Kernel;
 use super::login;
 use super::pair::PairStep;
@@ -41,9 +43,12 @@ pub(super) enum Step {
     Mount(Disk),
     Protect(Protection),
     Init,
+    /// With the address that the cluster gets.
+    RestoreSettings(Instance, Option<IpAddr>),
     CreateUser(Instance),
     Authorize(PathBuf, PublicKey),
     StartUnit(Instance),
+    Activate,
     Pair(PairStep),
     Luks(LuksStep),
 }
@@ -65,6 +70,8 @@ impl Step {
             Self::Mount(disk) => pool::mount(disk, &config.directory),
             Self::Protect(protection) => protection.apply(config),
             Self::Init => Ok(Pool::init(config).map(drop)?),
+            Self::RestoreSettings(instance, address) => kept_settings::restore(instance, config, *address),
+            Self::Activate => activation::activate(),
             Self::CreateUser(instance) => login::create_user(instance),
             Self::Authorize(file, key) => system::append(file, &key.authorized_line()),
             Self::StartUnit(instance) => {
@@ -96,6 +103,10 @@ impl fmt::Display for Step {
             Self::Mount(disk) => write!(f, "mount {disk}"),
             Self::Protect(protection) => protection.fmt(f),
             Self::Init => write!(f, "create the pool, unless the disk has one"),
+            Self::RestoreSettings(instance, _) => {
+                write!(f, "write the settings that the pool had to {}", instance.settings().display())
+            }
+            Self::Activate => write!(f, "restart the service of each pool; existing exports stay"),
             Self::CreateUser(instance) => write!(f, "create the user {}", instance.user()),
             Self::Authorize(_, key) => write!(f, "authorize the key {}", key.fingerprint()),
             Self::StartUnit(instance) => {

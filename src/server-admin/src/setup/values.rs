@@ -43,6 +43,11 @@ impl Endpoint {
         Ok(Self { address, port: server.next().and_then(|port| port.parse().ok()) })
     }
 
+    /// `None` for a DNS name.
+    pub(super) fn ip(&self) -> Option<IpAddr> {
+        self.address.parse().ok()
+    }
+
     pub(super) fn is_ipv6(&self) -> bool {
         self.address.parse::<Ipv6Addr>().is_ok()
     }
@@ -99,6 +104,11 @@ impl Values {
             servers,
             nvme_port: config.listen.port(),
         }
+    }
+
+    /// A step may have changed the settings.
+    pub(super) fn follow(&mut self, config: &ServerConfig) {
+        self.nvme_port = config.listen.port();
     }
 
     pub(super) fn doubt(&self, config: &ServerConfig) -> Option<String> {

@@ -47,6 +47,7 @@ mod requests;
 mod rounds;
 mod second_key;
 mod space;
+mod succession;
 mod trash;
 mod turns;
 mod upkeep;
@@ -55,6 +56,7 @@ mod volumes;
 
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::admission::Admission;
@@ -116,6 +118,8 @@ pub struct Pool {
     pub(crate) upkeep: Option<Upkeep>,
     pub(crate) workers: Workers,
     pub(crate) admission: Admission,
+    /// The owner's last [`Pool::describe`], or else the opening of the pool.
+    owner_heard_at: Mutex<tasks::Instant>,
     pub(crate) closed: CancellationToken,
 }
 
@@ -195,6 +199,7 @@ impl Pool {
             copies,
             workers: Workers::default(),
             admission: Admission::default(),
+            owner_heard_at: Mutex::new(tasks::now()),
             closed,
         })
     }

@@ -28,6 +28,11 @@ impl Records {
         Ok(latest.and_then(|latest| age_of(latest.modified_at)))
     }
 
+    pub(crate) fn newest_ledger_backup(&self, max_bytes: u64) -> Result<Option<Vec<u8>>> {
+        let path = self.backup_path(LATEST);
+        Ok(if_there(self.disk.read(&path, max_bytes)).map_err(at(&path))?)
+    }
+
     /// Then removes the oldest ones, until at most `keep` are left, which have at most `room_bytes` together.
     pub(crate) fn store_ledger_backup(
         &self,

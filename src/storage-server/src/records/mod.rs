@@ -3,6 +3,7 @@
 //! ```text
 //! csi/pvc-1.img                   a volume's data, with the path that its StorageClass gives
 //! .rds-csi/volumes/pvc-1.json     its record
+//! .rds-csi/descriptions/pvc-1     its claim, class and VM, for a new cluster
 //! .rds-csi/exports/pvc-1/7.json   the export of its attachment with generation 7
 //! .rds-csi/exports/pvc-1/5.cut    an export that was cut
 //! .rds-csi/snapshots/snapshot-1/  a snapshot: snapshot.json and pvc-1.img, or `lost` once it is given up
@@ -12,6 +13,7 @@
 //! .rds-csi/hosts/NQN.json         a host with exports, its key and the secret part of its NQN
 //! .rds-csi/nodes.json             the addresses that the storage port admits, while it is closed to others
 //! .rds-csi/ledger/000007.backup   a backup of the ledger; `latest` links to the newest
+//! .rds-csi/settings.json          a copy of the server's settings, for a new system
 //! .rds-csi/fence                  the highest fence number that was accepted; also the lock
 //! .rds-csi/probe                  overwritten every few seconds, to see that the disk works
 //! .rds-csi/ballast                space that is given up when the file system is full
@@ -28,6 +30,7 @@
 
 mod ballast;
 mod bases;
+mod descriptions;
 mod fence;
 mod identity;
 mod ledger_backups;
@@ -352,6 +355,7 @@ impl Records {
         self.disk.sync_parent(&self.exports_path(volume))?;
         self.disk.change(Naming::RemoveTree(&self.repair_mark(volume)))?;
         self.disk.change(Naming::RemoveTree(&record))?;
+        self.remove_description(volume)?;
         Ok(self.disk.sync_parent(&record)?)
     }
 

@@ -43,6 +43,8 @@ pub(crate) use workers::Workers;
 
 /// The largest request is a backup of the ledger, and a restore accepts no larger one.
 const MAX_REQUEST_BYTES: usize = 256 << 20;
+/// Well above what the controllers send.
+const MAX_DESCRIPTION_BYTES: usize = 256 << 10;
 /// How soon a request that waits for a hung disk is answered, once that is known.
 const HEALTH_POLL: Duration = Duration::from_millis(250);
 
@@ -321,6 +323,55 @@ impl StorageServer for Service {
         let claimant = parse_claimant(claimant)?;
         self.run(Work::Copy, move |pool| pool.store_ledger_backup(claimant.as_ref(), &content, keep)).await?;
         Ok(Response::new(v1::StoreLedgerBackupReply {}))
+    }
+
+    async fn read_ledger_backup(
+        &self,
+        _: Request<v1::ReadLedgerBackupRequest>,
+    ) -> Answer<v1::ReadLedgerBackupReply> {
+        let content = self.run(Work::Copy, |pool| pool.newest_ledger_backup()).await?;
+        Ok(Response::new(v1::ReadLedgerBackupReply { content }))
+    }
+
+    async fn describe(&self, request: Request<v1::DescribeRequest>) -> Answer<v1::DescribeReply> {
+        let v1::DescribeRequest { claimant, descriptions } = request.into_inner();
+        let one = |(id, text): (String, String)| {
+            if text.len() > MAX_DESCRIPTION_BYTES {
+                return Err(Status::invalid_argument(format!(
+                    "descriptions: one has more than {MAX_DESCRIPTION_BYTES} bytes"
+                )));
+            }
+            Ok((parse("descriptions", &id, VolumeId::parse)?, text))
+        };
+        let descriptions = descriptions.into_iter().map(one).collect::<Result<_, _>>()?;
+        let claimant = parse_claimant(claimant)?;
+        self.run(Work::Copy, move |pool| pool.describe(claimant.as_ref(), &descriptions)).await?;
+        Ok(Response::new(v1::DescribeReply {}))
+    }
+
+    async fn list_descriptions(
+        &self,
+        request: Request<v1::ListDescriptionsRequest>,
+    ) -> Answer<v1::ListDescriptionsReply> {
+        let after = request.into_inner().after.map(|id| parse("after", &id, VolumeId::parse)).transpose()?;
+        let (page, next) = self.run(Work::Copy, move |pool| pool.descriptions(after.as_ref())).await?;
+        Ok(Response::new(v1::ListDescriptionsReply {
+            descriptions: page.into_iter().map(|(id, text)| (id.into(), text)).collect(),
+            next: next.map(String::from),
+            owner_silent_ms: self.pool.owner_silent_for().as_millis() as u64,
+        }))
+    }
+
+    async fn end_former_export(
+        &self,
+        request: Request<v1::EndFormerExportRequest>,
+    ) -> Answer<v1::EndFormerExportReply> {
+        let v1::EndFormerExportRequest { claimant, export } = request.into_inner();
+        let export = messages::export_id(export.ok_or_else(|| missing("export"))?)
+            .map_err(Status::invalid_argument)?;
+        let claimant = parse_claimant(claimant)?;
+        self.run(Work::Urgent, move |pool| pool.end_former_export(claimant.as_ref(), &export)).await?;
+        Ok(Response::new(v1::EndFormerExportReply {}))
     }
 
     async fn list_trash(&self, request: Request<v1::ListTrashRequest>) -> Answer<v1::ListTrashReply> {

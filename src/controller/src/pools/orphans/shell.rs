@@ -22,6 +22,7 @@ use crate::config::OrphansConfig;
 use crate::leading::{Duty, Led};
 use crate::metrics::ApplianceMetrics;
 use crate::pools::{Appliance, Appliances};
+use crate::restore::order::Hold;
 
 /// The longest delay of a new leader's first pass. More urgent work after a failover comes first.
 const MAX_FIRST_PASS_DELAY: Duration = Duration::from_secs(60);
@@ -100,6 +101,7 @@ pub(crate) struct Search {
     pub(crate) kubernetes: Option<observer::Client>,
     pub(crate) settings: OrphansConfig,
     pub(crate) orphans: Orphans,
+    pub(crate) hold: Hold,
 }
 
 /// The passes of one term. One can be dropped at any point: the next leader starts with a new one.
@@ -124,7 +126,10 @@ impl Duty<Led> for Search {
             tokio::select! {
                 biased;
                 () = tasks::sleep_until(next_pass_at) => {
-                    passes.pass().await;
+                    // A volume may be waiting for its PersistentVolume.
+                    if self.hold.order().is_none() {
+                        passes.pass().await;
+                    }
                     next_pass_at = tasks::now() + interval;
                 }
                 // Sending fails if the request was cancelled.

@@ -57,6 +57,13 @@ impl Exports {
         Ok(!hosts.is_empty())
     }
 
+    /// [`Self::end`] outside a change.
+    pub(crate) fn end_by_operator(&self, export: &ExportId) -> Result<()> {
+        let _turn = self.turns.take(Scope::EXPORTS.with(&export.volume))?;
+        let _changing = self.index.changing([Key::from(&export.volume)]);
+        self.end(export)
+    }
+
     /// Ends all exports, for a cluster that is lost. Returns their number. Refuses while a host is connected.
     pub(crate) fn cut_all_by_operator(&self) -> Result<usize> {
         let _turn = self.turns.take(Scope::EVERYTHING)?;
