@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [policy, doc, alerts, programs, scenarios, page, vm, pair, setup, setup-pair, kubernetes, whole, guests, suite, recovery, backups, pools, packages, engines, oldest, advisories, properties, seeds, bugs, soak, fuzz, speed, kernel, kernel-io, mirror, faults, upkeep]
+        part: [policy, doc, alerts, programs, scenarios, page, vm, pair, setup, setup-pair, kubernetes, whole, traits, guests, suite, recovery, backups, pools, packages, engines, oldest, advisories, properties, seeds, bugs, soak, fuzz, speed, kernel, kernel-io, mirror, faults, upkeep]
     uses: ./.github/workflows/on-debian.yaml
     with:
       command: tests/long ${{ matrix.part }}

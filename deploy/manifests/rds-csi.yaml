@@ -867,6 +867,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: RDS_CSI_LOG
               value: "info"
+            - name: RDS_CSI_RECOVERY_ORDER
+              value: /etc/rds-csi/recovery-order
+            - name: RDS_CSI_FINALIZE_AFTER_HOURS
+              value: "72"
           ports:
             - {name: gateway, containerPort: 9810, protocol: TCP}
             - {name: metrics, containerPort: 9809, protocol: TCP}
@@ -1089,6 +1093,17 @@ spec:
                   items:
                     - {key: rds-private-key, path: appliance/rds-private-key}
                     - {key: rds-host-key, path: appliance/rds-host-key}
+              # Only `kubectl rds` writes these two, so that no upgrade and no GitOps tool undoes its work.
+              - configMap:
+                  name: rds-csi-recovery
+                  optional: true
+                  items:
+                    - {key: order, path: recovery-order}
+              - secret:
+                  name: rds-csi-rotated-keys
+                  optional: true
+                  items:
+                    - {key: "default", path: appliance/rds-private-key.rotated}
   volumeClaimTemplates:
     # The API server adds these two, and Argo CD would see a difference.
     - apiVersion: v1

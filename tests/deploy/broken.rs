@@ -264,8 +264,8 @@ fn containers() -> Vec<Violation> {
         (
             "containers that",
             NODES,
-            "/spec/template/spec/initContainers/0/securityContext/capabilities/add/0",
-            json!("SYS_ADMIN"),
+            "/spec/template/spec/initContainers/0/securityContext/capabilities/add",
+            json!(["SYS_ADMIN"]),
             "adds capabilities",
         ),
         (

@@ -51,7 +51,11 @@ impl Work {
         let work = Self(tempfile::tempdir().expect("a directory"));
         fs::create_dir(work.path("bin")).expect("a directory");
         work.define_command("docker", DOCKER);
-        symlink(tools::helm().expect("helm"), work.path("bin/helm")).expect("a link");
+        // There is no registry.
+        let helm = tools::helm().expect("helm");
+        let push =
+            r#"[ "$1" != push ] || { echo "helm $*" >>"$WORK/calls" && [ ! -e "$WORK/no-login" ]; exit; }"#;
+        work.define_command("helm", &format!("#!/bin/sh\n{push}\nexec '{}' \"$@\"\n", helm.display()));
         work
     }
 
@@ -105,6 +109,7 @@ fn one_command_pushes_the_image_and_writes_all_files() {
     let image = work.read("pushed").trim().to_owned();
     let version = image.strip_prefix(&format!("{REGISTRY}/rds-csi:")).expect("the image's name");
     assert!(calls.contains(&format!("--platform linux/amd64,linux/arm64 --tag {image} --push")), "{calls}");
+    assert!(calls.contains(&format!("rds-csi.tgz oci://{REGISTRY}/charts\n")), "{calls}");
     let dockerfile = fs::read_to_string(root().join("deploy/Dockerfile")).expect("the Dockerfile");
     for stage in calls.split("--target ").skip(1).filter_map(|rest| rest.split(' ').next()) {
         assert!(dockerfile.contains(&format!(" AS {stage}\n")), "there is no stage {stage}");
@@ -116,6 +121,36 @@ fn one_command_pushes_the_image_and_writes_all_files() {
     assert_eq!(work.read("target/install/rds-csi"), format!("static <rds-csi version {version}>\n"));
     let link = fs::read_link(work.path("target/install/kubectl_complete-rds")).expect("a link");
     assert_eq!(link, Path::new("kubectl-rds"));
+}
+
+#[test]
+fn a_chart_that_cannot_be_pushed_is_named_and_kept() {
+    let work = Work::new();
+    fs::write(work.path("no-login"), "").expect("a file");
+    let output = work.build(&[REGISTRY]);
+    assert!(
+        output.status.success() && work.path("target/install/rds-csi.tgz").exists(),
+        "{}",
+        stderr(&output)
+    );
+    assert!(String::from_utf8_lossy(&output.stdout).contains("NOT PUSHED: the chart"));
+}
+
+#[test]
+fn the_manifest_for_krew_names_each_archive_with_its_checksum() {
+    let (work, archive) = (Work::new(), "kubectl-rds_1.2.3_linux_arm64.tar.gz");
+    fs::write(work.path(archive), "abc").expect("a file");
+    let output =
+        work.run(&root().join("deploy/krew-manifest"), &["1.2.3", "https://example.com/v/", archive]);
+    let manifest = String::from_utf8_lossy(&output.stdout);
+    for part in [
+        "version: v1.2.3",
+        "{os: linux, arch: arm64}",
+        &format!("uri: https://example.com/v/{archive}\n"),
+        "sha256: \"ba7816bf",
+    ] {
+        assert!(manifest.contains(part), "{manifest}");
+    }
 }
 
 #[test]

@@ -78,7 +78,20 @@ const GENERATED_PAGE: &str = "docs/configuration.md";
 /// The chart, as `deploy/build` leaves it.
 const CHART: &str = "target/install/rds-csi.tgz";
 /// The commands that `kubectl rds` does not pass to `ctl`.
-const PLUGIN_COMMANDS: [&str; 6] = ["bench", "bundle", "check", "explain", "rollback", "undelete"];
+const PLUGIN_COMMANDS: [&str; 12] = [
+    "bench",
+    "bundle",
+    "check",
+    "explain",
+    "page",
+    "recover-cluster",
+    "recover-ledger",
+    "replace-controller",
+    "rollback",
+    "rotate-key",
+    "undelete",
+    "version",
+];
 /// Directories in `examples`.
 const EXAMPLES: [&str; 6] = ["block", "cloud-vm", "filesystem", "linux-server", "migrating-vm", "routeros"];
 /// The header of a table whose first column has values of the Go driver's chart.
@@ -278,7 +291,7 @@ pub(crate) fn sets(command: &str) -> Vec<&str> {
 
 /// Whether Helm installs or upgrades the chart.
 pub(crate) fn uses_chart(command: &str) -> bool {
-    command.starts_with("helm ") && command.contains(CHART)
+    command.starts_with("helm ") && (command.contains(CHART) || command.contains(" CHART "))
 }
 
 #[test]

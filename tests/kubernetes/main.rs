@@ -66,6 +66,8 @@ enum Scenario {
     Linux,
     /// Uses the server of [`Self::Linux`], or starts one.
     Yesterday,
+    /// Replaces the server, too.
+    BadDays,
     LastRelease,
 }
 
@@ -87,6 +89,7 @@ impl Scenario {
             Self::Upgrade => operation::upgrade::run(cluster).await,
             Self::Linux => volumes::linux::run(cluster).await,
             Self::Yesterday => volumes::yesterday::run(cluster).await,
+            Self::BadDays => operation::bad_days::run(cluster).await,
             Self::LastRelease => operation::last_release::run(cluster).await,
         }
     }

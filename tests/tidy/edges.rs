@@ -60,7 +60,7 @@ const TABLE: &[Row] = &[
     row_with_tests("storage-server", &["appliance", "linux", "proto", "types", "tasks"], &["backend"]),
     // It replaces hardware: shared code would hide mistakes in the driver's assumptions.
     row("routeros-simulator", &[]),
-    row("csi", &["types", "proto"]),
+    row("csi", &["types", "proto", "text"]),
     row("observer", &["backoff", "types", "bounded-http", "text"]),
     // Its tests restore backups against a real pool.
     row_with_tests(

@@ -136,7 +136,7 @@ async fn pool_restored(cluster: &Cluster) -> Result<()> {
 async fn cluster_lost(cluster: &Cluster) -> Result<()> {
     let latest = workload::change(cluster)?;
     losses::cluster(cluster)?;
-    let mut steps = disaster(cluster, "The cluster is lost, and the server lives")?;
+    let mut steps = disaster(cluster, "The cluster is lost, and its pools do not know their claims")?;
     let printed = steps.run_next()?;
     ensure!(printed.contains(&format!("ended {} exports", workload::COUNT)), "{printed}");
     find_backups(cluster).await?;

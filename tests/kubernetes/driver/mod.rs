@@ -299,6 +299,14 @@ impl Container<'_> {
         self.machine.signal_container(&["pause", &self.id])
     }
 
+    /// So that it does nothing more.
+    pub(crate) fn kill_frozen(self) -> Result<()> {
+        self.machine.signal_container(&["kill", "--signal", "SIGKILL", &self.id])?;
+        // It may have ended already.
+        let _ = self.thaw();
+        Ok(())
+    }
+
     pub(crate) fn thaw(&self) -> Result<()> {
         self.machine.signal_container(&["resume", &self.id])
     }

@@ -12,6 +12,9 @@ use tests::tools;
 use crate::cluster::program::{built, run, tree};
 use crate::cluster::{COMMAND_S, Cluster, elapsed_since};
 
+/// The pages' name for the chart in the registry, and the same chart as a file.
+const CHART: (&str, &str) = (" CHART ", " target/install/rds-csi.tgz ");
+
 /// A page's comments `<!-- END prints TEXT -->`: the output of each command that ends with END has to contain TEXT.
 fn expectations(page: &str) -> Vec<(&str, &str)> {
     let comments = page.lines().filter_map(|line| line.strip_prefix("<!-- ")?.strip_suffix(" -->"));
@@ -46,8 +49,10 @@ impl Cluster {
         let text = fs::read_to_string(tree().join(page))?;
         let section = text.split("\n## ").find_map(|section| section.strip_prefix(heading));
         let section = section.with_context(|| format!("{page} has no section {heading:?}"))?.to_owned();
-        let section =
-            values.iter().fold(section, |text, (placeholder, value)| text.replace(placeholder, value));
+        let section = values
+            .iter()
+            .chain(&[CHART])
+            .fold(section, |text, (placeholder, value)| text.replace(placeholder, value));
         let blocks = section.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
         Ok(Section { cluster: self, blocks: blocks.map(str::to_owned).collect() })
     }
@@ -56,7 +61,10 @@ impl Cluster {
     /// `sh needs-cdi`, is left out.
     pub(crate) fn run_page(&self, page: &str) -> Result<usize> {
         let (text, begun) = (
-            fs::read_to_string(tree().join(page))?.replace("\\\n", " ").replace("|\n  ", "| "),
+            fs::read_to_string(tree().join(page))?
+                .replace("\\\n", " ")
+                .replace("|\n  ", "| ")
+                .replace(CHART.0, CHART.1),
             Instant::now(),
         );
         let blocks = text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());

@@ -13,7 +13,11 @@ use crate::driver::{CONTROLLERS, RELEASE};
 const CTL: &str = "kubectl rds ";
 /// Commands that change something, need input or a pair, or do not end, and the plugin's own, which have
 /// their own tests.
-const NOT_RUN: [&str; 16] = [
+const NOT_RUN: [&str; 20] = [
+    "finalize-upgrade",
+    "page",
+    "replace-controller",
+    "rotate-key",
     "adopt",
     "detach",
     "recover",

@@ -1,4 +1,4 @@
-//! The upgrade from the last release by the commands of docs/upgrade.md, with a Linux server, while a pod writes to its volume.
+//! The upgrade from the last release by the commands of docs/upgrade.md, its rollback and the upgrade again, with a Linux server, while a pod writes to its volume.
 //! The server's NVMe target is simulated, and a link stands for its installed program.
 
 use std::collections::BTreeSet;
@@ -12,7 +12,7 @@ use tests::tools;
 
 use crate::cluster::images::{self, CURRENT, DRIVER};
 use crate::cluster::program::tree;
-use crate::cluster::{Cluster, NODES};
+use crate::cluster::{Cluster, NAMESPACE, NODES, WAIT};
 use crate::driver;
 use crate::driver::objects;
 use crate::operation::upgrade::released_chart;
@@ -23,7 +23,7 @@ const COMMIT: &str = "61e204e";
 /// What the chart of that commit names.
 const TAG: &str = "0.4.0";
 const SERVER_PROGRAM: &str = "server-program";
-const WRITER: &str = "writer";
+pub(super) const WRITER: &str = "writer";
 /// Appends the numbers from 1 on, each durably. Any error ends the pod.
 const WRITE: &str = "trap 'exit 0' TERM; n=0
     while :; do n=$((n + 1)); echo $n >>/data/numbers; sync /data/numbers; sleep 0.2; done";
@@ -31,10 +31,8 @@ const WRITE: &str = "trap 'exit 0' TERM; n=0
 pub(crate) async fn run(cluster: &mut Cluster) -> Result<()> {
     install_release(cluster)?;
     cluster.claim(&objects::claim(CLAIM, "rds-xfs", "ReadWriteOnce", "Filesystem")).await?;
-    let mut writer = pod(WRITER, NODES[0]);
-    writer["spec"]["containers"][0]["command"] = json!(["sh", "-ec", WRITE]);
-    writer["spec"]["restartPolicy"] = json!("Never");
-    cluster.start_pod(&writer)?;
+    start_writer(cluster)?;
+    fill_pool(cluster, "before").await?;
     let (old_pods, old_status) = (pods_with(cluster, TAG)?, cluster.ctl(&["status"], None)?);
     let written = cluster.eventually("the pod writes", async || count_written(cluster, WRITER)).await?;
     cluster.print(&format!("release {COMMIT} is installed, and a pod writes to its volume"));
@@ -46,6 +44,8 @@ pub(crate) async fn run(cluster: &mut Cluster) -> Result<()> {
     // An installation restarts the pool's service, which ends the logins.
     cluster.shell("kill $(cat service.pid)")?;
     cluster.section("docs/upgrade.md", "Step by step", &[])?.run_rest()?;
+
+    go_back_and_forth(cluster, &old_status).await?;
 
     let new_pods = pods_with(cluster, CURRENT)?;
     ensure!(new_pods.is_disjoint(&old_pods), "not all of {old_pods:?} were replaced");
@@ -69,15 +69,74 @@ pub(crate) async fn run(cluster: &mut Cluster) -> Result<()> {
     ensure!(count_written(cluster, "next")? > during, "the volume has lost lines");
     cluster.print(&format!("the pod wrote {} lines meanwhile, and the next one has all", during - written));
     cluster.stop_pod("next").await?;
+    cluster.in_namespace(&["delete", "volumesnapshots", "--all", WAIT])?;
     cluster.delete_claims().await
+}
+
+pub(super) fn start_writer(cluster: &Cluster) -> Result<()> {
+    let mut writer = pod(WRITER, NODES[0]);
+    writer["spec"]["containers"][0]["command"] = json!(["sh", "-ec", WRITE]);
+    writer["spec"]["restartPolicy"] = json!("Never");
+    cluster.start_pod(&writer)
+}
+
+/// Adds a snapshot, and an entry of the trash.
+async fn fill_pool(cluster: &Cluster, name: &str) -> Result<()> {
+    cluster.apply(&[json!({"apiVersion": "snapshot.storage.k8s.io/v1", "kind": "VolumeSnapshot",
+        "metadata": {"name": name, "namespace": NAMESPACE}, "spec": {"source": {"persistentVolumeClaimName": CLAIM}}})])?;
+    cluster.in_namespace(&[
+        "wait",
+        "--for=jsonpath={.status.readyToUse}=true",
+        "volumesnapshot",
+        name,
+        WAIT,
+    ])?;
+    let mut clone = objects::claim(name, "rds-xfs", "ReadWriteOnce", "Filesystem");
+    clone["spec"]["dataSource"] = json!({"kind": "PersistentVolumeClaim", "name": CLAIM});
+    let volume = cluster.claim(&clone).await?;
+    cluster.in_namespace(&["delete", "pvc", name, WAIT])?;
+    cluster.kubectl(&["wait", "--for=delete", "pv", &volume, WAIT]).map(drop)
+}
+
+/// The earlier release has to work with what the new one has made, until the upgrade is finalized.
+async fn go_back_and_forth(cluster: &Cluster, before: &Value) -> Result<()> {
+    let waits = async || cluster.shell("kubectl rds status | grep 'helm rollback.*finalize-upgrade'");
+    cluster.print(&cluster.eventually("the cluster version waits", waits).await?);
+    fill_pool(cluster, "between").await?;
+    let mut large = objects::claim("large", "preallocated", "ReadWriteOnce", "Block");
+    large["spec"]["resources"]["requests"]["storage"] = json!("3Gi");
+    cluster.apply(&[objects::class("preallocated", &json!({"preallocated": "true"}))])?;
+    cluster.claim(&large).await?;
+    cluster.shell("kubectl rds volumes large | grep '% preallocated'")?;
+
+    cluster.shell(&format!("{} rollback rds-csi --namespace rds-csi", tools::helm()?.display()))?;
+    cluster.all_ready()?;
+    pods_with(cluster, TAG)?;
+    let status = cluster.ctl(&["status"], None)?;
+    ensure!(["cluster_id", "cluster_version"].iter().all(|field| status[field] == before[field]), "{status}");
+    fill_pool(cluster, "back").await?;
+    cluster.print("the earlier release runs again, and makes volumes and snapshots");
+
+    cluster.section("docs/upgrade.md", "Step by step", &[])?.run_rest()?;
+    cluster.print(&cluster.shell("kubectl rds finalize-upgrade")?);
+    let count = |list: &str, field: &str| {
+        Ok::<_, anyhow::Error>(cluster.ctl(&[list], None)?[field].as_array().map(Vec::len))
+    };
+    ensure!(
+        [count("snapshots", "snapshots")?, count("trash", "entries")?] == [Some(3); 2],
+        "a snapshot or an entry is missing"
+    );
+    Ok(())
 }
 
 /// Replaces the installation, and the server of an earlier scenario.
 fn install_release(cluster: &mut Cluster) -> Result<()> {
     cluster.helm_uninstall()?;
     cluster.empty_ledgers()?;
-    cluster.services.retain(|service| service.name != "sshd" && service.name != lab::dev::STORAGE_SERVER);
-    cluster.shell("rm -rf volumes/.rds-csi nvmet nvmet.state")?;
+    linux::remove_server(cluster)?;
+    if cluster.services.iter().all(|service| service.name != "snapshot-controller") {
+        cluster.start_snapshot_controller("snapshot-controller", &[])?;
+    }
     let program = cluster.directory.join(SERVER_PROGRAM);
     symlink(tools::released(COMMIT)?, &program)?;
     linux::Server::first(cluster).start(cluster, &program)?;
@@ -126,7 +185,7 @@ fn expect_complete(cluster: &Cluster, before: &Value) -> Result<()> {
 }
 
 /// The number of lines of [`WRITE`]. Fails if one is missing or wrong.
-fn count_written(cluster: &Cluster, pod: &str) -> Result<usize> {
+pub(super) fn count_written(cluster: &Cluster, pod: &str) -> Result<usize> {
     let text = cluster.execute(pod, "cat /data/numbers")?;
     let wrong = text.lines().zip(1_usize..).find(|(line, number)| line.parse() != Ok(*number));
     ensure!(wrong.is_none(), "{pod} reads {wrong:?}");

@@ -1,5 +1,6 @@
 //! Scenarios of an operator: installation, upgrades, the examples and the plugin.
 
+pub(crate) mod bad_days;
 pub(crate) mod check;
 pub(crate) mod examples;
 pub(crate) mod explain;

@@ -51,6 +51,12 @@ pub(super) fn replace_appliance(cluster: &mut Cluster, settings: &[&str]) -> Res
     install(cluster, settings)
 }
 
+/// Stops the server of an earlier scenario, if there is one, and removes its pool.
+pub(crate) fn remove_server(cluster: &mut Cluster) -> Result<()> {
+    cluster.services.retain(|service| service.name != "sshd" && service.name != STORAGE_SERVER);
+    cluster.shell("[ ! -e service.pid ] || kill $(cat service.pid) || true; rm -rf volumes/.rds-csi nvmet nvmet.state").map(drop)
+}
+
 /// [`install`] in a cluster that has had no appliance and no driver.
 pub(crate) fn install_first(cluster: &mut Cluster, settings: &[&str]) -> Result<()> {
     create_appliance_keys(&cluster.directory)?;

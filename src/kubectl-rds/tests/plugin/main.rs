@@ -388,15 +388,41 @@ fn complete(line: &str) -> String {
 }
 
 #[test]
+fn the_help_of_each_command_needs_no_cluster() {
+    let cluster = Cluster::new();
+    for (line, part) in [
+        ("--help", "finalize-upgrade"),
+        ("volumes --help", "--node <NODE>"),
+        ("pair take-over -h", "--to <SERVER>"),
+        ("version --client", "plugin:"),
+    ] {
+        let (status, text) = cluster.run(line);
+        assert!(status == 0 && text.contains(part), "{line}: {text}");
+    }
+    assert_eq!(cluster.read("calls"), "");
+}
+
+#[test]
+fn yaml_is_made_from_the_json_of_ctl() {
+    let cluster = Cluster::new();
+    cluster.set_ctl(r#"[ "$*" = "ctl volumes --output=json" ] && echo '{"volumes": [{"id": "pvc-1"}]}'"#);
+    let (status, text) = cluster.run("volumes -A -o yaml");
+    assert!(status == 0 && text.starts_with("volumes:\n") && text.contains("- id: pvc-1\n"), "{text}");
+}
+
+#[test]
 fn commands_flags_and_values_are_completed() {
     for (line, expected) in [
         ("po", "pools :4"),
-        ("pa", "pair :4"),
+        ("pa", "page pair :4"),
+        ("pair sw", "switch-over :4"),
+        ("volumes --no", "--node :4"),
+        ("volumes -o ", "json table wide yaml :4"),
         ("vol", "volume volumes :4"),
-        ("re", "rebuild recover replicas restore :4"),
+        ("re", "rebuild recover recover-cluster recover-ledger replace-controller replicas restore :4"),
         ("--context check ch", "check :4"),
         ("explain v", "vm volume :4"),
-        ("ro", "rollback :4"),
+        ("ro", "rollback rotate-key :4"),
         ("rollback ", "help pvc vm :4"),
         ("rollback vm web --e", "--except :4"),
         ("explain pvc data --n", "--namespace :4"),
@@ -422,7 +448,7 @@ fn each_command_of_ctl_is_completed() {
     let known = complete("");
     let missing =
         Vec::from_iter(commands.iter().filter(|command| !known.split(' ').any(|one| one == **command)));
-    assert!(commands.contains(&"status") && missing.is_empty(), "add {missing:?} to src/complete.rs");
+    assert!(commands.contains(&"status") && missing.is_empty(), "update src/ctl-help.txt for {missing:?}");
 }
 
 #[test]

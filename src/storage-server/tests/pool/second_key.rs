@@ -141,6 +141,44 @@ fn a_comparison_ends_no_export_of_an_earlier_owner() {
 }
 
 #[test]
+fn only_the_owner_ends_a_former_export_and_never_its_own() {
+    let (machine, theirs, ours) = (Machine::new(), Attachment("a", 1), Attachment("b", 70_000 << 32));
+    let id = |of: &Attachment| ExportId { volume: spec("pvc-1", MIB).volume, generation: Generation(of.1) };
+    let first = Owner::of(&machine, "first");
+    first.create();
+    first.make(&theirs.attach()).unwrap();
+    first.0.end_former_export(Some(&first.1), &id(&theirs)).unwrap_err();
+    let second = Owner::of(&machine, "second");
+    second.make(&ours.attach()).unwrap();
+    second.0.end_former_export(Some(&first.1), &id(&theirs)).unwrap_err();
+    second.0.end_former_export(Some(&second.1), &id(&ours)).unwrap_err();
+    assert!(theirs.subsystem(&machine).exists());
+    second.0.end_former_export(Some(&second.1), &id(&theirs)).unwrap();
+    assert!(!theirs.subsystem(&machine).exists() && ours.subsystem(&machine).exists());
+    second.make(&theirs.attach()).unwrap_err();
+}
+
+#[test]
+fn only_the_owner_describes_the_pool_and_a_description_ends_with_its_volume() {
+    let machine = Machine::new();
+    let (stranger, owner) = (Owner::of(&machine, "first").1, Owner::of(&machine, "second"));
+    owner.create();
+    let described =
+        |names: &[&str]| names.iter().map(|name| (spec(name, MIB).volume, "text".to_owned())).collect();
+    owner.0.describe(Some(&stranger), &described(&["pvc-1"])).unwrap_err();
+    assert!(
+        owner.0.descriptions(None).unwrap().0.is_empty()
+            && Pool::kept_settings(&machine.config).unwrap().is_none()
+    );
+
+    owner.0.describe(Some(&owner.1), &described(&["pvc-1", "pvc-2"])).unwrap();
+    assert_eq!(machine.open().descriptions(None).unwrap(), (described(&["pvc-1"]), None));
+    assert_eq!(Pool::kept_settings(&machine.config).unwrap().as_ref(), Some(&machine.config));
+    owner.make(&removal("pvc-1")).unwrap();
+    assert!(owner.0.descriptions(None).unwrap().0.is_empty());
+}
+
+#[test]
 fn a_snapshot_is_removed_only_with_its_time_or_undone_by_its_own_cluster() {
     let machine = Machine::new();
     let first = Owner::of(&machine, "first");
