@@ -807,6 +807,8 @@ spec:
   # An update still replaces one replica at a time, and waits until it is ready.
   updateStrategy:
     type: RollingUpdate
+    # Otherwise a pod that is deleted during a rollout that is stuck comes back with the earlier template.
+    rollingUpdate: {partition: 0}
   minReadySeconds: 5
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
@@ -1134,6 +1136,7 @@ metadata:
   annotations:
     argocd.argoproj.io/hook: Sync
     argocd.argoproj.io/hook-delete-policy: BeforeHookCreation
+    helm.toolkit.fluxcd.io/driftDetection: disabled
 spec:
   backoffLimit: 6
   activeDeadlineSeconds: 600

@@ -2,7 +2,7 @@
 //! the compiled ones. Also tests the commands of docs/install.md that use its files. `tests/engines` has the real engines.
 
 use std::fs::{self, Permissions};
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 

@@ -90,7 +90,8 @@ fn classes_have_the_given_labels_and_annotations() {
 
 #[test]
 fn argo_cd_replaces_the_jobs_at_each_sync() {
-    let hook = json!({"argocd.argoproj.io/hook": "Sync", "argocd.argoproj.io/hook-delete-policy": "BeforeHookCreation"});
+    let hook = json!({"argocd.argoproj.io/hook": "Sync", "argocd.argoproj.io/hook-delete-policy": "BeforeHookCreation",
+                      "helm.toolkit.fluxcd.io/driftDetection": "disabled"});
     let objects = render("nodes");
     assert_eq!(
         objects.of_kind("Job").map(|job| &job["metadata"]["annotations"]).collect::<Vec<_>>(),

@@ -3,6 +3,7 @@
 //! With the argument `pair`, it sets up two such machines as a mirrored pair instead, and with `upgrade` it upgrades two from the
 //! last release. `upgrade-0.3.0` starts from that release instead.
 //! `encryption`, `encryption-tpm` and `encryption-pair` select the parts about encrypted pools.
+//! `bad-days` has `upgrade`, `authorize`, and a new system on the pool's disk.
 //! `installation` is the gate's short run: the program as in the manual, a reboot, and the package. `--list` has all names.
 
 mod setup_encryption;
@@ -67,6 +68,7 @@ fn main() -> Result<ExitCode> {
     let trials = vec![
         trial("server", move || single_server(pass)),
         trial("installation", move || installation(pass)),
+        trial("bad-days", move || bad_days(pass)),
         trial("pair", move || setup_pair::run(pass)),
         trial("upgrade", move || setup_upgrade::run(setup_upgrade::LAST_RELEASE, pass)),
         trial("upgrade-0.3.0", move || setup_upgrade::run(setup_upgrade::RELEASE_WITH_SUDO, pass)),
@@ -132,6 +134,45 @@ async fn installation(pass: impl Fn(&str)) -> Result<()> {
     server.sh(UNDO).await?;
     from_the_package(&server).await?;
     pass("from the package");
+    Ok(())
+}
+
+async fn bad_days(pass: impl Fn(&str)) -> Result<()> {
+    let (server, values) = install(&pass).await?;
+    let is_exported = async |key: &str| {
+        let volumes = controller(&values, key)?.volumes.list().await?;
+        anyhow::Ok(volumes.iter().map(|disk| disk.exported).eq([true]))
+    };
+    server.sh("echo >>rds-csi").await?;
+    expect_unchanged(&server, "./rds-csi storage-server upgrade --dry-run", 0, &["write /usr/bin/rds-csi"])
+        .await?;
+    server
+        .sh(&format!("./rds-csi storage-server upgrade; cmp rds-csi /usr/bin/rds-csi; {SERVICE_IS_CURRENT}"))
+        .await?;
+    ensure!(is_exported("rds-csi").await?);
+    pass("an upgrade without a disk");
+
+    here(&server, "ssh-keygen -qt ed25519 -N '' -f second; scp second.pub root@10.0.0.2:")?;
+    let authorize = "rds-csi storage-server authorize --key second.pub";
+    expect_unchanged(&server, &format!("{authorize} --only"), 1, &["not authorized yet"]).await?;
+    server.sh(&format!("{authorize}; {authorize} --only")).await?;
+    ensure!(is_exported("second").await? && is_exported("rds-csi").await.is_err());
+    pass("a new key, and only that one");
+
+    server.sh("echo 'trash_hold_seconds = 77' >>/etc/rds-csi/storage-server.toml").await?;
+    controller(&values, "second")?
+        .succession
+        .context("no such ability")?
+        .describe(Default::default())
+        .await?;
+    let protections = "grep -E '^(listen|only_nodes|require_authentication|trash_hold)' /etc/rds-csi/storage-server.toml | sort";
+    let before = server.sh(protections).await?;
+    server.sh(&UNDO.replace("blkdiscard -f /dev/vdb;", "")).await?;
+    ensure!(expect(&server, SETUP, 0, &["the settings that the pool had"]).await? == values);
+    ensure!(server.sh(protections).await? == before && before.contains("only_nodes = true"), "{before}");
+    ensure!(controller(&values, "rds-csi")?.volumes.list().await?.len() == 1);
+    expect_unchanged(&server, &format!("{SETUP} --dry-run"), 0, &["nothing to change"]).await?;
+    pass("a new system gets the pool's settings");
     Ok(())
 }
 

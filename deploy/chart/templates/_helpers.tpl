@@ -283,10 +283,11 @@ the volumes may be those of the Go driver. */}}
 {{- end }}
 
 {{/* Annotations of a Job that runs at each upgrade. Argo CD always renders revision 1, so it has to replace the Job, and must
-not miss it after its TTL. Helm and Flux ignore them. */}}
+not miss it after its TTL. Flux would take that for a drift, too. */}}
 {{- define "rds-csi.jobAnnotations" -}}
 argocd.argoproj.io/hook: Sync
 argocd.argoproj.io/hook-delete-policy: BeforeHookCreation
+helm.toolkit.fluxcd.io/driftDetection: disabled
 {{- end }}
 
 {{/* The labels and annotations of a class: the user's (`given`), and the chart's, whose labels Helm and the driver's tools need. */}}

@@ -28,7 +28,7 @@ spec:
     - message: a reader of rds-csi may run only the commands that show something
       expression: >-
         dyn(object).?container.orValue('') == 'controller' && (variables.words == ['rds-csi', '--version'] ||
-          variables.words == ['rds-csi', 'ctl', 'pair'] || variables.words == ['rds-csi', 'ctl', 'replicas'] ||
+          variables.words.join(' ').matches('^rds-csi ctl (pair|replicas|replicas list)( --appliance[= ][a-z0-9-]+| (-o ?|--output[= ])(json|table))*$') ||
           size(variables.words) > 2 && variables.words[0] == 'rds-csi' && variables.words[1] == 'ctl' &&
           variables.words[2] in ['status', 'pools', 'appliances', 'volumes', 'volume', 'snapshots', 'migrations', 'nodes', 'top', 'trash', 'orphans', 'hotplug'] &&
           !variables.words.exists(word, word.matches('^--(config|endpoint|ca|cert|key|log)')))

@@ -17,6 +17,8 @@ use crate::ssh::keys;
 const MAX_SESSIONS: usize = 64;
 /// The highest allowed timeout, in ms.
 const MAX_TIMEOUT_MS: u64 = 600_000;
+/// The extension of the file with a [`rotated_key`].
+const ROTATED: &str = "rotated";
 /// The highest allowed `change_pause_ms`: with a longer pause, a few claims at once would exceed the timeout
 /// of a call.
 const MAX_CHANGE_PAUSE_MS: u64 = 10_000;
@@ -213,13 +215,17 @@ pub(crate) struct Keys {
 
 /// The key of `kubectl rds rotate-key`. It lies beside the one of the settings, which a GitOps tool may keep or bring back.
 fn rotated_key(private_key_file: &Path) -> Option<PrivateKey> {
-    keys::private_key(&private_key_file.with_extension("rotated")).ok()
+    keys::private_key(&private_key_file.with_extension(ROTATED)).ok()
 }
 
 impl ApplianceConfig {
-    /// The public half of the key of `kubectl rds rotate-key`, as in a `.pub` file. This reads a file.
-    pub fn rotated_public_key(&self) -> Option<String> {
-        rotated_key(&self.private_key_file)?.public_key().to_openssh().ok()
+    /// The public half of the key of `kubectl rds rotate-key`, as in a `.pub` file, and a login with no other key. This reads a file.
+    pub fn with_only_rotated_key(&self) -> Option<(String, Self)> {
+        let public = rotated_key(&self.private_key_file)?.public_key().to_openssh().ok()?;
+        Some((
+            public,
+            Self { private_key_file: self.private_key_file.with_extension(ROTATED), ..self.clone() },
+        ))
     }
 }
 

@@ -470,6 +470,7 @@ controller-22  22  127.0.0.1:22  unreachable  yes    -        -
             state_hash: replica_id.map(|_| "0123456789abcdef0123".to_owned()),
             version: replica_id.map(|_| "0.4.0".to_owned()),
             error: error.map(str::to_owned),
+            ..Answer::default()
         }
     }
 

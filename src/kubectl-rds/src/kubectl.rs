@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::objects::{self, Object, Pod};
+use crate::objects::{self, ConfigMap, Object, Pod};
 use crate::{DRIVER, json};
 
 /// The flags of [`Kubectl`].
@@ -21,6 +21,8 @@ pub(crate) const FLAGS: [&str; 3] = ["--kubeconfig", "--context", "--driver-name
 pub(crate) const OF_DRIVER: &str = "--selector=app.kubernetes.io/name=rds-csi";
 /// `exec` and `logs` hang if the pod's node is dead.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// kubectl needs minutes to print tens of thousands of objects.
+const LIST_TIMEOUT: Duration = Duration::from_secs(600);
 /// Kubernetes looks at a pending claim every 15 s.
 const PATIENCE: Duration = Duration::from_secs(120);
 const OBJECT_POLL: Duration = Duration::from_millis(500);
@@ -101,7 +103,11 @@ impl Kubectl {
 
     /// `None` if nothing is found.
     fn get_json<T: DeserializeOwned>(&self, words: &[&str]) -> Result<Option<T>> {
-        let text = output(self.command().args(["get", "--ignore-not-found", "--output=json"]).args(words))?;
+        let text = output_with(
+            self.command().args(["get", "--ignore-not-found", "--output=json"]).args(words),
+            Stdio::null(),
+            LIST_TIMEOUT,
+        )?;
         if text.is_empty() {
             Ok(None)
         } else {
@@ -147,6 +153,14 @@ impl Kubectl {
             ],
             |_| true,
         )
+    }
+
+    /// The settings that the chart has given this controller.
+    pub(crate) fn settings_of(&self, namespace: &str, pod: &str) -> Result<toml::Table> {
+        let set = pod.rsplit_once('-').map_or(pod, |(set, _)| set);
+        let found: Option<ConfigMap> = self.get(&[&format!("configmap/{set}"), "--namespace", namespace])?;
+        let text = found.and_then(|mut map| map.data.remove("controller.toml"));
+        Ok(text.with_context(|| format!("the ConfigMap {set} has no settings"))?.parse()?)
     }
 
     /// The first controller that runs a command. It need not be ready: without a quorum, none is.

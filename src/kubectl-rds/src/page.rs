@@ -8,7 +8,6 @@ use clap::Args;
 use proto::status::Report;
 
 use crate::kubectl::{self, Kubectl};
-use crate::objects::ConfigMap;
 use crate::say;
 
 const PORT_IN_POD: u16 = 9880;
@@ -25,7 +24,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
-    let namespace = format!("--namespace={}", kubectl.driver_namespace()?);
+    let namespace = kubectl.driver_namespace()?;
     let Report { reply, .. } = kubectl.controller()?.ctl(&["status"])?;
     // Without a leader, each controller shows what it knows.
     let id = reply.leader_id.unwrap_or(reply.responder_id);
@@ -35,15 +34,20 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
         .find(|one| one.id == id)
         .context("the controllers have formed no cluster yet")?
         .name;
-    let set = pod.rsplit_once('-').map_or(pod.as_str(), |(set, _)| set);
-    let settings: ConfigMap = kubectl.get(&[&format!("configmap/{set}"), &namespace])?.unwrap_or_default();
     ensure!(
-        settings.data.get("controller.toml").is_none_or(|text| text.contains("status_page_address")),
+        kubectl.settings_of(&namespace, pod)?.contains_key("status_page_address"),
         "the page is off; set the chart's value controller.statusPage to true"
     );
     let ports = format!("{}:{PORT_IN_POD}", options.port);
     let mut command = kubectl.command();
-    command.args(["port-forward", &namespace, "--address=127.0.0.1", &format!("pod/{pod}"), &ports]);
+    command.args([
+        "port-forward",
+        "--namespace",
+        &namespace,
+        "--address=127.0.0.1",
+        &format!("pod/{pod}"),
+        &ports,
+    ]);
     let mut forward = kubectl::spawn(command.stdout(Stdio::piped()))?;
     // To its end, as kubectl writes a line for each connection.
     for line in BufReader::new(forward.stdout.take().context("kubectl has no output")?).lines() {

@@ -10,7 +10,7 @@ use tests::tools;
 use super::last_release::{WRITER, count_written, start_writer};
 use crate::cluster::program::built;
 use crate::cluster::{Cluster, NAMESPACE, NODES, WAIT};
-use crate::driver::{self, CONTROLLERS, objects};
+use crate::driver::{self, objects};
 use crate::volumes::disruption::{CLAIM, pod};
 use crate::volumes::linux;
 
@@ -182,7 +182,7 @@ async fn lose_ledger(cluster: &Cluster, is_killed: bool) -> Result<()> {
         "for n in {lost}; do find {LEDGERS}/rds-csi-controller-$n -mindepth 1 -delete; done"
     ))?;
     if !is_killed {
-        refuse(cluster, "recover-ledger --yes", "may have the ledger")?;
+        refuse(cluster, "recover-ledger --yes", "where the ledger may be")?;
     }
     for container in stopped {
         container.kill_frozen()?;
@@ -244,21 +244,24 @@ fn rotate_key(cluster: &Cluster, is_killed: bool) -> Result<()> {
     Ok(())
 }
 
-/// The controllers end first, so the pool learns nothing. The new cluster has the third controller on `lost-0` again.
+/// The controllers are held back first, so the pool learns nothing. The new cluster has the third controller on `lost-0` again.
 async fn lose_cluster(cluster: &Cluster, is_killed: bool) -> Result<()> {
     let (before, written) = (objects_of_volumes(cluster)?, expect_writing(cluster).await?);
     let is_described = async || {
         cluster.shell("[ $(grep -l '\"is_bound\":true' volumes/.rds-csi/descriptions/* | wc -l) = 2 ]")
     };
     cluster.eventually("the pool describes its volumes", is_described).await?;
-    cluster.in_release(&["scale", CONTROLLERS, "--replicas=0"])?;
     cluster.in_release(&[
-        "wait",
-        "--for=delete",
-        "pods",
-        "--selector=app.kubernetes.io/component=controller",
-        WAIT,
+        "create",
+        "configmap",
+        "rds-csi-recovery",
+        "--from-literal=order=recover-cluster.0",
     ])?;
+    cluster.in_release(&["annotate", "--overwrite", "pods", "--all", "changed=yes"])?;
+    let are_all_held = async || {
+        cluster.shell("kubectl rds status -o json | jq -e '[.answers[].recovery_order != \"\"] | all'")
+    };
+    cluster.eventually("the controllers do nothing more", are_all_held).await?;
     cluster.shell(&format!(
         r#"kubectl delete namespace {NAMESPACE}
         until [ -z "$(kubectl get nodes -o jsonpath='{{..volumesInUse}}')" ]; do sleep 1; done
@@ -269,6 +272,7 @@ async fn lose_cluster(cluster: &Cluster, is_killed: bool) -> Result<()> {
     ))?;
     cluster.helm_uninstall()?;
     cluster.shell(&format!("kubectl -n rds-csi delete pvc --all; kubectl delete pv -l app.kubernetes.io/component=ledger; rm -r {LEDGERS}"))?;
+    cluster.in_release(&["delete", "configmap", "rds-csi-recovery"])?;
     name_third_node(cluster, "lost-0")?;
     install(cluster, "install", "lost-0")?;
     if is_killed {

@@ -91,9 +91,10 @@ async fn fill_pool(cluster: &Cluster, name: &str) -> Result<()> {
         name,
         WAIT,
     ])?;
-    let mut clone = objects::claim(name, "rds-xfs", "ReadWriteOnce", "Filesystem");
-    clone["spec"]["dataSource"] = json!({"kind": "PersistentVolumeClaim", "name": CLAIM});
-    let volume = cluster.claim(&clone).await?;
+    let volume = cluster.claim(&objects::claim(name, "rds-xfs", "ReadWriteOnce", "Filesystem")).await?;
+    // The trash keeps only a volume that was attached.
+    cluster.start_pod(&objects::pod(name, NODES[1], &[(name, "/data")]))?;
+    cluster.stop_pod(name).await?;
     cluster.in_namespace(&["delete", "pvc", name, WAIT])?;
     cluster.kubectl(&["wait", "--for=delete", "pv", &volume, WAIT]).map(drop)
 }

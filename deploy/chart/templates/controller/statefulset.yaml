@@ -16,6 +16,8 @@ spec:
   # An update still replaces one replica at a time, and waits until it is ready.
   updateStrategy:
     type: RollingUpdate
+    # Otherwise a pod that is deleted during a rollout that is stuck comes back with the earlier template.
+    rollingUpdate: {partition: 0}
   minReadySeconds: 5
   {{- if include "rds-csi.ledgerClass" . }}
   persistentVolumeClaimRetentionPolicy:

@@ -1,6 +1,6 @@
 //! What the pools have, for the commands that recover a ledger. It changes nothing, and needs no quorum.
 
-use backend::BackendError;
+use backend::{ApplianceConfig, BackendError};
 use futures::future::join_all;
 use proto::operator::v1::{PoolSurvey, SurveyPoolsReply, SurveyedExport, SurveyedVolume};
 use state_machine::{ByteSize, Volume, VolumeDescription};
@@ -15,6 +15,12 @@ fn if_able<T>(answer: Result<T, BackendError>) -> Result<Option<T>, BackendError
         Err(BackendError::Rejected { .. }) => Ok(None),
         answer => answer.map(Some),
     }
+}
+
+/// A new login shows that the server accepts the key. The present one may be older.
+async fn working_rotated_key(login: &ApplianceConfig) -> Option<String> {
+    let (public, login) = login.with_only_rotated_key()?;
+    backend::open(login, |_, _| ()).ok()?.fencing.highest_term().await.ok().map(|_| public)
 }
 
 impl ControllerService {
@@ -36,7 +42,6 @@ impl ControllerService {
             servers: servers.iter().map(ToString::to_string).collect(),
             ssh_port: login.port.into(),
             ssh_user: login.user.clone(),
-            rotated_key: login.rotated_public_key().unwrap_or_default(),
             ..PoolSurvey::default()
         };
         let mut survey = of_login.clone();
@@ -58,6 +63,7 @@ impl ControllerService {
         survey.owner =
             backend.identity().await?.and_then(|found| found.owner).map(String::from).unwrap_or_default();
         if !with_content {
+            survey.rotated_key = working_rotated_key(&pool.settings.login).await.unwrap_or_default();
             return Ok(());
         }
         let described = match &backend.succession {

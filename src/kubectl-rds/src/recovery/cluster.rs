@@ -121,6 +121,7 @@ fn examine(kubectl: &Kubectl, facts: &Facts, options: &Options) -> Result<Claims
         "the pools do not know the claims of {}. Write their PersistentVolumes as in docs/disasters.md, or add --leave-unclaimed",
         some(unknown)
     );
+    facts.check_orphans_stay(kubectl, |volume| volume.source.is_none() || options.leave.names(&volume.id))?;
     Claims::examine(kubectl, &described, &facts.objects)
 }
 
@@ -128,7 +129,7 @@ fn takeover_step(facts: &Facts, options: &Options) -> String {
     let pools = if facts.pools.is_empty() {
         String::new()
     } else {
-        format!(" {}", some(facts.pools.iter().map(|pool| &pool.name)))
+        format!(" ({})", some(facts.pools.iter().map(|pool| &pool.name)))
     };
     let peers = Vec::from_iter(facts.pools.iter().flat_map(|pool| &pool.peers));
     let cut = match (options.cut_old_nodes, peers.is_empty()) {
@@ -136,9 +137,7 @@ fn takeover_step(facts: &Facts, options: &Options) -> String {
         (true, true) => ", which CUTS OFF ITS NODES if they run".to_owned(),
         (false, _) => String::new(),
     };
-    format!(
-        "take over the pools{pools}, import their volumes, and end the exports of the former cluster{cut}"
-    )
+    format!("take over each pool{pools}, import its volumes, and end the exports of the former cluster{cut}")
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! `kubectl rds replace-controller`. The controller's claim is deleted, but never its PersistentVolume.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use proto::status::Report;
@@ -75,12 +77,16 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
 
 fn examine(kubectl: &Kubectl, options: &Options) -> Result<Move> {
     let (name, namespace) = (&options.pod, kubectl.driver_namespace()?);
-    let report = status(kubectl)?;
-    let answer = report.answers.iter().find(|answer| pod_of(answer) == name);
-    let answer = answer.with_context(|| {
-        format!("{name} is no controller; they are {}", super::some(report.answers.iter().map(pod_of)))
-    })?;
     let pods = kubectl.controller_pods(&namespace)?;
+    // No controller may be left. One that runs on a ready node is never replaced.
+    let report = status(kubectl).unwrap_or_default();
+    let answer = report.answers.iter().find(|answer| pod_of(answer) == name);
+    let names = BTreeSet::from_iter(report.answers.iter().map(pod_of).chain(pods.iter().map(Pod::name)));
+    ensure!(
+        names.contains(name.as_str()),
+        "{name} is no controller; namespace {namespace} has [{}]",
+        super::some(names)
+    );
     let (pod, nodes) =
         (pods.iter().find(|pod| pod.name() == name).cloned(), kubectl.list::<Node>(&["nodes"], |_| true)?);
     let claim_name = format!("raft-{name}");
@@ -104,7 +110,7 @@ fn examine(kubectl: &Kubectl, options: &Options) -> Result<Move> {
         has_quorum: report.reply.leader_id.is_some(),
     };
 
-    if answer.error.is_none() {
+    if answer.is_some_and(|answer| answer.error.is_none()) {
         let has_moved = disks.iter().any(|disk| !is_bound(disk))
             && (new_node.is_none() || disks.iter().any(|disk| is_bound(disk) && is_on_new_node(disk)));
         ensure!(has_moved, "{name} runs and answers, so its node is not gone");

@@ -58,6 +58,16 @@ impl Facts {
         if let Some(name) = damaged.iter().find(|name| pods.iter().all(|pod| pod.name() != *name)) {
             bail!("--damaged: {name} is no controller in namespace {namespace}");
         }
+        if let Some(pod) = pods
+            .iter()
+            .find(|pod| order.is_none() && damaged.iter().any(|name| name == pod.name()) && !has_failed(pod))
+        {
+            bail!(
+                "--damaged: {} has not failed to start, so its disk may be sound\n{}",
+                pod.name(),
+                remedies([pod].into_iter())
+            );
+        }
         let are_all_damaged =
             !pods.is_empty() && pods.iter().all(|pod| damaged.iter().any(|name| name == pod.name()));
         let status = match status(kubectl) {
@@ -78,12 +88,12 @@ impl Facts {
 
     /// Fails unless each pool answers.
     pub(super) fn look_at_volumes(&mut self, kubectl: &Kubectl) -> Result<()> {
-        self.pools = survey(kubectl)?;
+        self.pools = survey(kubectl, &self.status)?;
         // A cluster that was lost a moment ago looks like one that runs.
         if let Some(silence) = self.pools.iter().filter_map(|pool| self.stranger_silent_for(pool)).min() {
             say("Waiting to see whether another cluster is using the pools.")?;
             sleep(OWNER_SILENCE.saturating_sub(silence));
-            self.pools = survey(kubectl)?;
+            self.pools = survey(kubectl, &self.status)?;
         }
         let volumes =
             kubectl.list(&["persistentvolumes"], |one: &PersistentVolume| one.spec.csi.driver == DRIVER)?;
@@ -99,7 +109,7 @@ impl Facts {
         let silent = Vec::from_iter(silent.filter(|name| !damaged.iter().any(|one| one == name)));
         ensure!(
             silent.is_empty(),
-            "{} does not answer, and may have the ledger\n{}",
+            "there is no answer from {}, where the ledger may be\n{}",
             some(&silent),
             remedies(self.pods.iter().filter(|pod| silent.contains(&pod.name())))
         );
@@ -114,7 +124,7 @@ impl Facts {
         ensure!(
             self.pods.iter().all(can_obey)
                 && !self.status.answers.iter().filter_map(|answer| answer.version.as_ref()).any(is_old),
-            "this needs the chart and the controllers of 0.5.0 or later; upgrade them, which needs no ledger"
+            "this needs the chart and the controllers of 0.5.0 or later; upgrade the chart, and delete the controllers' pods, as no rollout ends without a ledger"
         );
         Ok(())
     }
@@ -146,6 +156,24 @@ impl Facts {
         self.pools.iter().find(|pool| self.stranger_silent_for(pool).is_some())
     }
 
+    /// A volume that is left out, and has no PersistentVolume, would be an orphan.
+    pub(super) fn check_orphans_stay(
+        &self,
+        kubectl: &Kubectl,
+        is_left: impl Fn(&SurveyedVolume) -> bool,
+    ) -> Result<()> {
+        let mut left = self.volumes().filter(|(_, one)| !self.objects.contains_key(&one.id) && is_left(one));
+        let (Some((_, volume)), Some(pod)) = (left.next(), self.pods.first()) else { return Ok(()) };
+        let settings = kubectl.settings_of(&self.namespace, pod.name())?;
+        let orphans = |name: &str| settings.get("orphans")?.get(name)?.as_bool();
+        ensure!(
+            orphans("enabled") != Some(true) || orphans("dry_run") != Some(false),
+            "{} would be left out, and might then be removed as an orphan; first set the chart's value orphans.dryRun to true",
+            volume.id
+        );
+        Ok(())
+    }
+
     /// The exports for which this cluster has no attached VolumeAttachment.
     pub(super) fn unattached<'a>(&self, pool: &'a PoolSurvey) -> Vec<&'a SurveyedExport> {
         let attached = self.attachments.iter().filter(|one| one.status.attached);
@@ -161,31 +189,39 @@ impl Facts {
     }
 }
 
-fn survey(kubectl: &Kubectl) -> Result<Vec<PoolSurvey>> {
-    let reply: SurveyPoolsReply = kubectl
-        .controller()?
-        .ctl_within(SURVEY_LIMIT, &["survey", "--with-content"])
-        .context("cannot examine the pools")?;
+/// Only the leader is sure to have all of the ledger.
+fn survey(kubectl: &Kubectl, status: &Report) -> Result<Vec<PoolSurvey>> {
+    let leader = status
+        .answers
+        .iter()
+        .find(|one| one.replica_id.is_some() && one.replica_id == status.reply.leader_id);
+    let mut words = vec!["survey", "--with-content"];
+    words.extend(leader.into_iter().flat_map(|one| ["--endpoint", &one.endpoint]));
+    let reply: SurveyPoolsReply =
+        kubectl.controller()?.ctl_within(SURVEY_LIMIT, &words).context("cannot examine the pools")?;
     if let Some(PoolSurvey { name, problem, servers, .. }) =
         reply.pools.iter().find(|pool| !pool.problem.is_empty())
     {
         let of_pair =
             if servers.len() > 1 { ". If the pair has no primary, see `kubectl rds pair`" } else { "" };
         bail!(
-            "pool {name} does not answer: {problem}. Start its server, or remove a pool that is lost for good from the values{of_pair}"
+            "pool {name} does not answer: {problem}. Start its server, or remove a pool that is lost for good from the values, and delete the controllers' pods{of_pair}"
         );
     }
     Ok(reply.pools)
+}
+
+fn has_failed(pod: &Pod) -> bool {
+    let container = pod.status.container_statuses.iter().find(|one| one.name == "controller");
+    container
+        .is_some_and(|one| one.state.terminated.is_some() || one.state.waiting.reason == "CrashLoopBackOff")
 }
 
 /// For the controllers that do not answer.
 fn remedies<'a>(pods: impl Iterator<Item = &'a Pod>) -> String {
     let remedy = |pod: &Pod| {
         let (name, namespace) = (pod.name(), pod.namespace());
-        let container = pod.status.container_statuses.iter().find(|one| one.name == "controller");
-        if container.is_some_and(|one| {
-            one.state.terminated.is_some() || one.state.waiting.reason == "CrashLoopBackOff"
-        }) {
+        if has_failed(pod) {
             return format!(
                 "{name} fails to start. If `kubectl -n {namespace} logs {name}` says that its disk is damaged, add --damaged {name}"
             );

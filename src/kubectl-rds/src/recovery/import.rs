@@ -57,7 +57,7 @@ impl Import<'_> {
         let restored: RestoreReply =
             self.ctl(&["restore", "-"], &backup).context("the restore; --without-backup does without it")?;
         say(&format!(
-            "Restored the backup of pool {pool}: {} volumes.",
+            "Restored the backup of pool {pool}. Volumes in it: {}.",
             restored.volumes.len() as u64 + restored.unlisted_volumes
         ))
     }
@@ -72,7 +72,10 @@ impl Import<'_> {
         })?;
         let mut flags = vec!["--apply", "--allow-refused"];
         flags.extend(self.ends_former_exports.then_some("--end-former-exports"));
-        let mut rows = self.rebuild_once(&flags)?.rows;
+        let TakeInReply { mut rows, warnings, .. } = self.rebuild_once(&flags)?;
+        let is_in_plan =
+            |warning: &str| ["another cluster", "is left alone"].iter().any(|part| warning.contains(part));
+        warnings.iter().filter(|one| !is_in_plan(one)).try_for_each(|warning| say(warning))?;
         // Among several pools, one without PersistentVolumes is taken over only by its name.
         for pool in self.facts.pools.iter().filter(|_| self.facts.pools.len() > 1) {
             if rows.iter().all(|row| row.appliance != pool.name) {
@@ -143,7 +146,7 @@ pub(super) fn is_released(object: &PersistentVolume) -> bool {
 pub(super) fn report(status: &Report) -> Result<()> {
     let (volumes, attachments) = (status.reply.volumes, status.reply.attachments);
     say(&format!(
-        "The ledger has {volumes} volumes and {attachments} attachments, and the controllers answer Kubernetes again."
+        "The controllers answer Kubernetes again. Volumes: {volumes}, attachments: {attachments}."
     ))?;
     let errors = Vec::from_iter(status.problems.iter().filter(|one| one.is_error()).map(|one| one.line()));
     ensure!(errors.is_empty(), "`kubectl rds status` still has errors\n{}", errors.join("\n"));

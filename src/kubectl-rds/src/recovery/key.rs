@@ -14,7 +14,7 @@ use proto::operator::v1::{PoolSurvey, SurveyPoolsReply};
 use proto::status::Answer;
 use serde_json::{Value, json};
 
-use super::{Consent, REPEAT, UNCHANGED, eventually, pod_of, refresh_files, some, status};
+use super::{Consent, REPEAT, UNCHANGED, eventually, is_upgrading, pod_of, refresh_files, some, status};
 use crate::kubectl::{self, CTL_DEADLINE, FIELD_MANAGER, Kubectl};
 use crate::objects::Labels;
 use crate::say;
@@ -43,9 +43,9 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     let (file, servers) = (options.key.display(), some(pools.iter().flat_map(|pool| &pool.servers)));
     let mut steps = Vec::from_iter((!options.key.exists()).then(|| format!("make the key {file}")));
     steps.extend([
-        format!("log in to {servers} as {}, and authorize {file} for the pools {}", options.ssh_user, some(pools.iter().map(|pool| &pool.name))),
+        format!("log in to {servers} as {}, and authorize {file} for each pool ({})", options.ssh_user, some(pools.iter().map(|pool| &pool.name))),
         format!("give it to the controllers, in the Secret {SECRET}"),
-        "once each controller has it, remove all other keys of those pools, and end their logins; I/O goes on".to_owned(),
+        "once each controller has logged in with it, remove all other keys of those pools, and end their logins; I/O goes on".to_owned(),
     ]);
     if !options.consent.ask(kubectl, &steps)? {
         return Ok(());
@@ -63,7 +63,7 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     rotate(kubectl, &answers, &pools, &public, options).context(REPEAT)?;
     say(&format!(
         "Only {file} is accepted now; each server keeps the former list as authorized_keys.replaced. Keep {file}, and put it \
-         into your values or your Secret, whose key a new cluster would use in vain."
+         into your values or your Secret: a new cluster would otherwise try the former key."
     ))
 }
 
@@ -72,12 +72,14 @@ fn examine(kubectl: &Kubectl, options: &Options) -> Result<(Vec<Answer>, Vec<Poo
     if options.key.exists() {
         public_half(&options.key)?;
     }
-    let answers = status(kubectl)?.answers;
+    let report = status(kubectl)?;
+    ensure!(
+        !is_upgrading(&report),
+        "`helm rollback` would bring the old key back, and lock the controllers out; first run `kubectl rds finalize-upgrade`"
+    );
+    let answers = report.answers;
     if let Some(silent) = answers.iter().find(|answer| answer.error.is_some()) {
-        bail!(
-            "{} does not answer, so it cannot show that it has the new key; start it first",
-            pod_of(silent)
-        );
+        bail!("{} does not answer, so it cannot try the new key; start it first", pod_of(silent));
     }
     let mut pools = survey(kubectl, answers.first().context("there is no controller")?)
         .context("this needs controllers of 0.5.0 or later")?;
@@ -155,7 +157,7 @@ fn rotate(
     authorize(pools, public, None, options)?;
     let namespace = kubectl.driver_namespace()?;
     store(kubectl, &namespace, pools, &text::read_text(&options.key)?)?;
-    say("The servers accept the key. Waiting until each controller has it.")?;
+    say("The servers accept the key. Waiting until each controller has logged in with it.")?;
     let expect_each = |check: &dyn Fn(&PoolSurvey) -> Result<()>| {
         answers.iter().try_for_each(|answer| {
             let found = survey(kubectl, answer)?;
@@ -168,7 +170,7 @@ fn rotate(
         expect_each(&|pool| {
             ensure!(
                 bare(&pool.rotated_key) == public,
-                "it lacks the key of pool {}; is the chart of 0.5.0 or later?",
+                "it cannot log in to pool {} with the new key; see its log",
                 pool.name
             );
             Ok(())

@@ -10,8 +10,9 @@ use text::units;
 use super::facts::{Facts, Leave};
 use super::import::{self, Import, is_released};
 use super::order::{self, Order};
-use super::{Consent, REPEAT, UNCHANGED, some};
+use super::{Consent, REPEAT, UNCHANGED, is_upgrading, some};
 use crate::kubectl::Kubectl;
+use crate::objects::Node;
 
 const COMMAND: &str = "recover-ledger";
 
@@ -48,7 +49,7 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
         crate::say(&format!("This takes the place of {}, which has not ended.", other.name))?;
     }
     if facts.order.is_none() && !facts.status.answers.is_empty() {
-        check_loss(&facts, options).and_then(|()| check_pools(&facts, options)).context(UNCHANGED)?;
+        check_loss(&facts, options).and_then(|()| check_rest(kubectl, &facts, options)).context(UNCHANGED)?;
     }
     let backup = newest_backup(&facts).filter(|_| !options.without_backup);
     if !options.consent.ask(kubectl, &plan(&facts, begun.as_ref(), backup.as_ref(), options))? {
@@ -73,7 +74,7 @@ fn recover(kubectl: &Kubectl, facts: &mut Facts, order: Order, options: &Options
     facts.order = Order::find(kubectl, &facts.namespace)?;
     // Again, or for the first time if no controller could be asked. No pool is changed before this.
     facts.look_at_volumes(kubectl)?;
-    check_pools(facts, options)?;
+    check_rest(kubectl, facts, options)?;
     let unattached = Vec::from_iter(facts.pools.iter().flat_map(|pool| facts.unattached(pool)));
     let import = Import {
         kubectl,
@@ -115,12 +116,38 @@ fn check_loss(facts: &Facts, options: &Options) -> Result<()> {
     Ok(())
 }
 
+fn check_rest(kubectl: &Kubectl, facts: &Facts, options: &Options) -> Result<()> {
+    check_pools(facts, options)?;
+    facts.check_orphans_stay(kubectl, |_| true)?;
+    if options.node_is_off.is_empty() {
+        return Ok(());
+    }
+    let running = kubectl.list(&["nodes"], |node: &Node| {
+        node.is_ready() && options.node_is_off.iter().any(|name| name == node.name())
+    })?;
+    ensure!(
+        running.is_empty(),
+        "--node-is-off: {} is ready, so it is not off",
+        some(running.iter().map(Node::name))
+    );
+    Ok(())
+}
+
 fn check_pools(facts: &Facts, options: &Options) -> Result<()> {
     if let Some(pool) = facts.in_use_by_stranger() {
         bail!(
             "pool {} is in use by the cluster {}, whose controllers run; check kubectl's context and the pool's address",
             pool.name,
             pool.owner
+        );
+    }
+    for pool in facts.pools.iter().filter(|pool| !pool.peers.is_empty()) {
+        ensure!(
+            facts.unattached(pool).len() < pool.exports.len(),
+            "nodes are connected to pool {} from {}, but this cluster has attached none of its volumes; check kubectl's context. In a \
+             new cluster, use `kubectl rds recover-cluster`",
+            pool.name,
+            some(&pool.peers)
         );
     }
     let leave = &options.leave;
@@ -183,11 +210,17 @@ fn plan(
         "examine the pools, take them over, and import their volumes".to_owned()
     } else {
         let (pools, volumes) = (some(facts.pools.iter().map(|pool| &pool.name)), facts.volumes().count());
-        format!("take over the pools {pools}, and import {volumes} volumes with their attachments; running pods keep them")
+        format!("take over each pool ({pools}), and import its volumes ({volumes}) with their attachments; running pods keep them")
     });
+    if let Some(pool) = facts.pools.iter().find(|pool| pool.kind != "linux") {
+        steps.push(format!(
+            "trust that no other cluster's nodes use pool {}, which RouterOS cannot show",
+            pool.name
+        ));
+    }
     if !options.node_is_off.is_empty() {
         steps.push(format!(
-            "give up the attachments of {}: if that node runs, its volumes can get two writers",
+            "give up the attachments of {}: if that node runs, it is cut off, or on RouterOS becomes a second writer",
             some(&options.node_is_off)
         ));
     }
@@ -200,8 +233,10 @@ pub(super) fn first_step(facts: &Facts, begun: Option<&Order>) -> String {
         return format!("go on with {}, which holds Kubernetes' requests back", order.name);
     }
     let pods = some(facts.pods.iter().map(|pod| pod.name()));
+    let upgrade =
+        if is_upgrading(&facts.status) { ". This ends the way back to the earlier release" } else { "" };
     format!(
-        "restart {pods} with an empty ledger, keep what their disks have, and hold Kubernetes' requests back"
+        "restart {pods} with an empty ledger, keep what their disks have, and hold Kubernetes' requests back{upgrade}"
     )
 }
 
@@ -270,5 +305,8 @@ mod tests {
         assert!(refusal(&facts, "--outdated --leave-unclaimed").contains("in use by the cluster other"));
         facts.pools[0].owner_silent_ms = Some(30_000);
         assert_eq!(refusal(&facts, ""), "");
+        facts.pools[0].peers = vec!["192.0.2.7".to_owned()];
+        facts.pools[0].exports = typed!([{"volume_id": "a", "node_id": "node-a"}]);
+        assert!(refusal(&facts, "--outdated --leave-unclaimed").contains("has attached none"));
     }
 }

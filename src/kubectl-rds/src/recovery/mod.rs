@@ -45,7 +45,7 @@ impl Consent {
         // The same command fits each cluster, and kubectl's context may be another than the operator thinks.
         let format = "--output=jsonpath={.current-context} at {.clusters[0].cluster.server}";
         let cluster = kubectl.run(&["config", "view", "--minify", format]).unwrap_or_default();
-        say(&format!("The plan for the cluster {}:", cluster.trim()))?;
+        say(&format!("The plan for the context {}:", cluster.trim()))?;
         (1..).zip(steps).try_for_each(|(number, step)| say(&format!("{number:3}. {step}")))?;
         if self.dry_run {
             say("Dry run: nothing was changed.")?;
@@ -76,6 +76,11 @@ fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T
 
 fn status(kubectl: &Kubectl) -> Result<Report> {
     kubectl.controller()?.ctl_strictly(&["status"])
+}
+
+/// Whether a release before 0.5.0 could still be installed again. A new ledger has version 1 for a moment.
+fn is_upgrading(status: &Report) -> bool {
+    (2..9).contains(&status.reply.cluster_version)
 }
 
 /// The chart's addresses begin with the pods' names.

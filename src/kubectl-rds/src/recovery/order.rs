@@ -82,7 +82,7 @@ impl Order {
         )?;
         for _ in 0..ATTEMPTS {
             let report = eventually("the controllers", || self.restart(kubectl, namespace))?;
-            if !self.former_clusters.split(' ').any(|id| id == report.reply.cluster_id) {
+            if !self.has_former_ledger(&report) {
                 say(&format!("What their disks had is kept there in set-aside/{}.", self.name))?;
                 return Ok(report);
             }
@@ -97,7 +97,14 @@ impl Order {
         bail!("the controllers have come back with the former ledger {ATTEMPTS} times")
     }
 
-    /// Fails until each controller has started with this order, and one leads.
+    fn has_former_ledger(&self, report: &Report) -> bool {
+        report
+            .answers
+            .iter()
+            .any(|answer| self.former_clusters.split_whitespace().any(|id| id == answer.cluster_id))
+    }
+
+    /// Fails until each controller has started with this order, and one leads, or none ever will.
     fn restart(&self, kubectl: &Kubectl, namespace: &str) -> Result<Report> {
         let pods = kubectl.controller_pods(namespace)?;
         let delete = |is_due: &dyn Fn(&Pod) -> bool| {
@@ -123,7 +130,11 @@ impl Order {
         for answer in &report.answers {
             ensure!(answer.started_with_order == self.name, "{} does not answer", pod_of(answer));
         }
-        ensure!(report.reply.leader_id.is_some(), "there is no leader: {}", report.reply.trouble);
+        ensure!(
+            report.reply.leader_id.is_some() || self.has_former_ledger(&report),
+            "there is no leader: {}",
+            report.reply.trouble
+        );
         Ok(report)
     }
 }

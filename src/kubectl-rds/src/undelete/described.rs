@@ -20,6 +20,9 @@ const OBJECTS_AT_ONCE: usize = 50;
 /// No claim has this UID, so Kubernetes releases the PersistentVolume, and binds it to none.
 const NO_CLAIM: &str = "00000000-0000-0000-0000-000000000000";
 
+/// The annotation of a claim that this command has created.
+const CREATED: &str = "rds.csi.srvlab.io/recovered";
+
 type ClaimsByName = BTreeMap<String, Claim>;
 
 struct Volume {
@@ -118,12 +121,20 @@ impl Claims {
         create(kubectl, self.new_namespaces.iter().map(namespace))?;
         let all = || self.steps.iter().zip(&self.volumes);
         let new = all().filter(|(step, _)| step.claim.is_none());
-        create(kubectl, new.map(|(step, volume)| objects::claim(&step.wanted, &volume.source)))?;
+        create(
+            kubectl,
+            new.map(|(step, volume)| {
+                let mut claim = objects::claim(&step.wanted, &volume.source);
+                claim["metadata"]["annotations"][CREATED] = json!("true");
+                claim
+            }),
+        )?;
         for (step, _) in all().filter(|(_, volume)| !volume.has_object) {
             match &step.claim {
                 Some(claim) if step.place == Place::Pending => claims::reserve(kubectl, &step.wanted, claim)?,
-                Some(_) => {}
-                None => claims::disown(kubectl, &step.wanted)?,
+                // A GitOps tool's claim, which an earlier run has reserved.
+                Some(claim) if claim.annotation(CREATED).is_none() => {}
+                Some(_) | None => claims::disown(kubectl, &step.wanted)?,
             }
         }
         let (present, mut volumes) = (all_claims(kubectl)?, Vec::new());
@@ -165,7 +176,7 @@ impl Claims {
         {
             cdi::remove_second_claim(kubectl, claim)?;
         }
-        say(&format!("{} claims are bound to their volumes.", self.steps.len()))
+        say(&format!("All claims are bound to their volumes: {}.", self.steps.len()))
     }
 }
 

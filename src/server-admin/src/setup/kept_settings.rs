@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use storage_server::{Pool, ServerConfig};
 
 use super::step::Step;
@@ -28,18 +28,12 @@ pub(super) fn examine(
 /// `address` is the one that the cluster gets.
 pub(super) fn restore(instance: &Instance, config: &ServerConfig, address: Option<IpAddr>) -> Result<()> {
     let path = instance.settings();
-    let kept = match Pool::kept_settings(config) {
-        Ok(Some(kept)) => kept,
-        none => {
-            let why = none
-                .err()
-                .map_or("the pool has no copy of its settings".to_owned(), |error| error.to_string());
-            say(&format!(
-                "warning: {why}, so it is open to each host; set listen, only_nodes and require_authentication in {}",
-                path.display()
-            ));
-            return Ok(());
-        }
+    let remedy = format!("set listen, only_nodes and require_authentication in {}", path.display());
+    let kept = Pool::kept_settings(config)
+        .with_context(|| format!("cannot read the pool's settings; to do without them, {remedy}"))?;
+    let Some(kept) = kept else {
+        say(&format!("warning: the pool has no copy of its settings, so it is open to each host; {remedy}"));
+        return Ok(());
     };
     let (before, restored) = (kept.listen, on_this_machine(kept, config, address, network::is_own));
     if restored.listen != before {

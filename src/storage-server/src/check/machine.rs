@@ -1,7 +1,7 @@
 //! Checks of the kernel, the file system and other programs.
 
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use appliance::Remedy;
 
@@ -63,22 +63,58 @@ pub(super) fn other_programs(config: &ServerConfig) -> Vec<(&'static str, Outcom
         let usable = firewall::check(config.listen.port());
         outcomes.push(("nftables", usable.and(ok("can hold back the port's packets"))));
     }
+    outcomes.extend(flushing_firewall(config).map(|why| ("flush", warning(why))));
     outcomes
 }
 
-fn nvmetcli(config: &ServerConfig) -> Outcome {
+fn is_enabled(config: &ServerConfig, unit: &str) -> io::Result<bool> {
     let units = machine_path(config, "etc/systemd/system");
-    let is_masked =
-        fs::read_link(units.join(NVMETCLI_UNIT)).is_ok_and(|target| target == Path::new("/dev/null"));
+    let is_masked = fs::read_link(units.join(unit)).is_ok_and(|target| target == Path::new("/dev/null"));
     let wants_it = |name: &String| {
-        (name.ends_with(".wants") || name.ends_with(".requires"))
-            && units.join(name).join(NVMETCLI_UNIT).exists()
+        (name.ends_with(".wants") || name.ends_with(".requires")) && units.join(name).join(unit).exists()
     };
-    if is_masked || !names(&units)?.iter().any(wants_it) {
+    Ok(!is_masked && names(&units)?.iter().any(wants_it))
+}
+
+/// Debian's file begins with that line, but its unit is not enabled by default.
+fn flushing_firewall(config: &ServerConfig) -> Option<&'static str> {
+    let rules = fs::read_to_string(machine_path(config, "etc/nftables.conf")).ok()?;
+    let flushes = rules.lines().any(|line| line.trim_start().starts_with("flush ruleset"));
+    (flushes && is_enabled(config, "nftables.service").ok()?).then_some(
+        "each reload of nftables.service removes the driver's tables, and a node that reconnects then can get I/O errors; \
+         remove `flush ruleset` from /etc/nftables.conf",
+    )
+}
+
+fn nvmetcli(config: &ServerConfig) -> Outcome {
+    if !is_enabled(config, NVMETCLI_UNIT)? {
         return ok(format!("{NVMETCLI_UNIT} is not enabled"));
     }
     failed(format!(
         "{NVMETCLI_UNIT} is enabled: at boot it opens exports that were cut, and without keys; run `systemctl disable \
          {NVMETCLI_UNIT}`, without --now"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_firewall_that_flushes_is_named_only_if_it_is_enabled() {
+        let root = tempfile::tempdir().unwrap();
+        let config =
+            ServerConfig { simulated_nvmet: Some(root.path().to_owned()), ..ServerConfig::default() };
+        let (wants, rules) = (
+            root.path().join("etc/systemd/system/sysinit.target.wants"),
+            root.path().join("etc/nftables.conf"),
+        );
+        fs::create_dir_all(&wants).unwrap();
+        fs::write(&rules, "#!/usr/sbin/nft -f\n\nflush ruleset\n").unwrap();
+        assert!(flushing_firewall(&config).is_none());
+        fs::write(wants.join("nftables.service"), "").unwrap();
+        assert!(flushing_firewall(&config).is_some());
+        fs::write(&rules, "# flush ruleset\n").unwrap();
+        assert!(flushing_firewall(&config).is_none());
+    }
 }

@@ -49,6 +49,14 @@ pub(super) fn controller_nodes(facts: &Facts) -> Known<Verdict> {
     let usable = facts.nodes.iter().filter(|node| node.is_ready() && facts.may_have_controller(node)).count();
     let replicas = facts.settings.replicas;
     let message = format!("{replicas} controllers need a node each; Ready and allowed: {usable}");
+    if !facts.settings.ledger_host_path.is_empty() && usable as u64 > replicas {
+        return Ok(Warning.with(
+            format!(
+                "{message}. With raftData.hostPath, a controller that starts on another node has no ledger"
+            ),
+            format!("Make controller.nodeSelector match exactly {replicas} nodes."),
+        ));
+    }
     let remedy = "Add or uncordon nodes, or change raftData.nodes, controller.nodeSelector or controller.tolerations. \
         A new installation also works with controller.replicas: 1, which tolerates no failure.";
     Ok(if (usable as u64) < replicas { Failed.with(message, remedy) } else { ok(message) })

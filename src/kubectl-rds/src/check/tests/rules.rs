@@ -242,6 +242,7 @@ const BROKEN: &[(Change, &str, Status, &str, &str)] = &[
     (|f| f.refusal = Err("Forbidden".into()), "pod-security", Unknown, "Forbidden", "administrator"),
     (|f| f.settings.replicas = 5, "controller-nodes", Failed, "5 controllers", "Add"),
     (|f| f.nodes[1].spec.taints[0].key = "other".to_owned(), "controller-nodes", Failed, "allowed: 2", "tolerations"),
+    (|f| (f.settings.replicas, f.settings.ledger_host_path) = (1, "/var/lib/rds-csi".to_owned()), "controller-nodes", Warning, "has no ledger", "exactly 1"),
     (|f| f.settings.ledger_nodes[2] = "typo".to_owned(), "controller-nodes", Failed, "no node typo", "kubectl get nodes"),
     (|f| ledgers_in_class(f, &["a", "b", "gone"]), "controller-nodes", Failed, "no node gone", "PersistentVolumes"),
     (|f| f.settings.node_selector.extend([("zone".to_owned(), "x".to_owned())]), "plugin-nodes", Failed, "no node", "topology"),
