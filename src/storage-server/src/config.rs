@@ -96,6 +96,11 @@ impl ServerConfig {
         Site { pool: self.name.clone(), is_pair: self.pair.is_some() }
     }
 
+    /// Without what only this machine's set-up can decide.
+    pub(crate) fn for_another_system(&self) -> Self {
+        Self { name: None, pair: None, ..self.clone() }
+    }
+
     pub(crate) fn command(&self, remedy: Remedy<'_>) -> String {
         self.site().command(remedy)
     }

@@ -14,6 +14,7 @@
 //! | `space` | what is promised, and what can still be |
 //! | `exports` | the kernel's exports, with their hosts and keys |
 //! | `second_key` | what is checked before data is removed or an export ends |
+//! | `succession` | what a new cluster or a new system needs to know |
 //! | `volumes` | volumes, with their preallocation and thinning |
 //! | `copies` | the copies for clones, snapshots and replacements, and the snapshots |
 //! | `guard` | what is given up when space runs short |
@@ -56,7 +57,6 @@ mod volumes;
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::admission::Admission;
@@ -84,6 +84,7 @@ use index::Index;
 use rounds::Rounds;
 use second_key::SecondKey;
 use space::Space;
+use succession::Succession;
 use trash::Trash;
 use turns::Turns;
 use upkeep::Upkeep;
@@ -108,6 +109,7 @@ pub struct Pool {
     pub(crate) hosts: Arc<Hosts>,
     pub(crate) exports: Arc<Exports>,
     second_key: SecondKey,
+    pub(crate) succession: Succession,
     volumes: Arc<Volumes>,
     chores: Arc<Chores>,
     copies: Arc<Copies>,
@@ -118,8 +120,6 @@ pub struct Pool {
     pub(crate) upkeep: Option<Upkeep>,
     pub(crate) workers: Workers,
     pub(crate) admission: Admission,
-    /// The owner's last [`Pool::describe`], or else the opening of the pool.
-    owner_heard_at: Mutex<tasks::Instant>,
     pub(crate) closed: CancellationToken,
 }
 
@@ -138,6 +138,11 @@ struct Shared {
 impl Pool {
     pub fn exists(config: &ServerConfig) -> Result<bool> {
         Records::exist(config, &System::of(config))
+    }
+
+    /// The settings with which the pool in this directory was last used by its cluster.
+    pub fn kept_settings(config: &ServerConfig) -> Result<Option<ServerConfig>> {
+        Records::open(config, &System::of(config))?.settings()
     }
 
     /// [`Pool::init`] on another machine than this one, without its checks.
@@ -171,6 +176,7 @@ impl Pool {
             health: Health::new(shared.records.clone()),
             rounds: Rounds::default(),
             second_key: SecondKey::new(&shared, exports.clone()),
+            succession: Succession::new(&shared, exports.clone()),
             chores: Arc::new(Chores::new(volumes.clone(), closed.clone())),
             snapshots: Snapshots::new(&shared, trash.clone(), exports.clone(), copies.clone()),
             replacements: Replacements::new(&shared, trash.clone(), exports.clone(), copies.clone()),
@@ -199,7 +205,6 @@ impl Pool {
             copies,
             workers: Workers::default(),
             admission: Admission::default(),
-            owner_heard_at: Mutex::new(tasks::now()),
             closed,
         })
     }

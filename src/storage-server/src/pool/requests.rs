@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
 use appliance::{
-    BackendError, BlockPage, BlockQuery, Capacity, Claim, Claimant, Disk, DiskSpec, ExportStatus,
+    BackendError, BlockPage, BlockQuery, Capacity, Claim, Claimant, Disk, DiskSpec, ExportId, ExportStatus,
     FenceNumber, Host, HostLogin, ImageSource, PoolIdentity, Presence, StoredSnapshot, TrashEntry, Written,
     snapshot_of_entry,
 };
@@ -13,6 +13,7 @@ use types::{AppliancePath, CopySource, FsType, NodeId, SnapshotId, VolumeId};
 
 use super::census::Cost;
 use super::copies::MAX_STALL;
+use super::succession::DescriptionPage;
 use super::turns::Scope;
 use super::{Change, Pool, PreparedCopy, Purpose, Restored};
 use crate::error::Result;
@@ -278,5 +279,32 @@ impl Pool {
     /// Ends all exports, for a cluster that is lost. Returns their number. Refuses while a host is connected.
     pub fn cut_all_by_operator(&self) -> Result<usize> {
         self.index.audit(|| self.exports.cut_all_by_operator())
+    }
+}
+
+/// The succession of clusters.
+impl Pool {
+    pub fn describe(
+        &self,
+        claimant: Option<&Claimant>,
+        descriptions: &BTreeMap<VolumeId, String>,
+    ) -> Result<(), BackendError> {
+        self.fence.identity()?.admit(claimant)?;
+        self.succession.describe(descriptions)
+    }
+
+    pub fn descriptions(&self, after: Option<&VolumeId>) -> Result<DescriptionPage, BackendError> {
+        self.succession.descriptions(after)
+    }
+
+    /// Refuses a stranger, and an export of the present owner.
+    pub fn end_former_export(
+        &self,
+        claimant: Option<&Claimant>,
+        export: &ExportId,
+    ) -> Result<(), BackendError> {
+        self.fence.identity()?.admit(claimant)?;
+        self.succession.require_former(export)?;
+        Ok(self.index.audit(|| self.exports.end_by_operator(export))?)
     }
 }

@@ -1,35 +1,43 @@
-//! The requests by which a pool describes itself, and by which a new cluster takes it over (`docs/design.md`, One command for a lost ledger).
+//! What a pool keeps about itself, and how a new cluster takes it over (`docs/design.md`, One command for a lost ledger).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use appliance::{BackendError, Claimant, ExportId};
+use appliance::{BackendError, ExportId};
+use parking_lot::Mutex;
 use types::VolumeId;
 
-use super::Pool;
-use crate::config::ServerConfig;
-use crate::error::Result;
+use super::Shared;
+use super::exports::Exports;
 use crate::records::Records;
-use crate::system::System;
+use crate::settings::Settings;
 
 const MAX_PAGE_BYTES: usize = 4 << 20;
 /// Below the limit of a response.
 const MAX_BACKUP_BYTES: u64 = 120 << 20;
 
-impl Pool {
-    /// The settings with which the pool in this directory was last used by its cluster.
-    pub fn kept_settings(config: &ServerConfig) -> Result<Option<ServerConfig>> {
-        Records::open(config, &System::of(config))?.settings()
+/// Some descriptions, and the last of their volumes if more follow.
+pub type DescriptionPage = (BTreeMap<VolumeId, String>, Option<VolumeId>);
+
+#[derive(Debug)]
+pub(crate) struct Succession {
+    config: Arc<Settings>,
+    records: Arc<Records>,
+    exports: Arc<Exports>,
+    /// The owner's last [`Succession::describe`], or else the opening of the pool.
+    owner_heard_at: Mutex<tasks::Instant>,
+}
+
+impl Succession {
+    pub(super) fn new(shared: &Shared, exports: Arc<Exports>) -> Self {
+        let (config, records) = (shared.config.clone(), shared.records.clone());
+        Self { config, records, exports, owner_heard_at: Mutex::new(tasks::now()) }
     }
 
     /// Also copies the settings into the pool. That waits for the owner's request, so a new system cannot replace them by its
     /// defaults before `setup` has read them.
-    pub fn describe(
-        &self,
-        claimant: Option<&Claimant>,
-        descriptions: &BTreeMap<VolumeId, String>,
-    ) -> Result<(), BackendError> {
-        self.fence.identity()?.admit(claimant)?;
+    pub(super) fn describe(&self, descriptions: &BTreeMap<VolumeId, String>) -> Result<(), BackendError> {
         *self.owner_heard_at.lock() = tasks::now();
         // The operator may be about to unmount the pool.
         if self.exports.is_stopped() {
@@ -40,23 +48,17 @@ impl Pool {
             self.records.store_descriptions(descriptions)?;
         }
         self.config.reload();
-        let settings = ServerConfig { name: None, pair: None, ..ServerConfig::clone(&self.config) };
+        let settings = self.config.for_another_system();
         if self.records.settings().ok().flatten().as_ref() != Some(&settings) {
             self.records.store_settings(&settings)?;
         }
         Ok(())
     }
 
-    /// One page, and its last volume if there is another.
-    pub fn descriptions(
-        &self,
-        after: Option<&VolumeId>,
-    ) -> Result<(BTreeMap<VolumeId, String>, Option<VolumeId>), BackendError> {
+    pub(super) fn descriptions(&self, after: Option<&VolumeId>) -> Result<DescriptionPage, BackendError> {
         let _mounted = self.records.keep_mounted()?;
-        let mut volumes = self.records.described_volumes()?;
-        volumes.sort();
         let (mut page, mut bytes) = (BTreeMap::new(), 0);
-        for volume in volumes.into_iter().filter(|volume| Some(volume) > after) {
+        for volume in self.records.described_volumes()?.into_iter().filter(|volume| Some(volume) > after) {
             let Some(text) = self.records.description(&volume)? else { continue };
             bytes += text.len();
             page.insert(volume.clone(), text);
@@ -67,27 +69,21 @@ impl Pool {
         Ok((page, None))
     }
 
-    pub fn owner_silent_for(&self) -> Duration {
+    pub(crate) fn owner_silent_for(&self) -> Duration {
         tasks::since(*self.owner_heard_at.lock())
     }
 
-    pub fn newest_ledger_backup(&self) -> Result<Option<Vec<u8>>, BackendError> {
+    pub(crate) fn newest_ledger_backup(&self) -> Result<Option<Vec<u8>>, BackendError> {
         Ok(self.records.newest_ledger_backup(MAX_BACKUP_BYTES)?)
     }
 
-    /// Refuses a stranger, and an export of the present owner.
-    pub fn end_former_export(
-        &self,
-        claimant: Option<&Claimant>,
-        export: &ExportId,
-    ) -> Result<(), BackendError> {
-        self.fence.identity()?.admit(claimant)?;
-        if !self.records.is_of_earlier_owner(export.generation)? {
-            return Err(BackendError::conflict(format!(
-                "the pool does not know that a former cluster made the export of {}",
-                export.volume
-            )));
+    pub(super) fn require_former(&self, export: &ExportId) -> Result<(), BackendError> {
+        if self.records.is_of_earlier_owner(export.generation)? {
+            return Ok(());
         }
-        Ok(self.index.audit(|| self.exports.end_by_operator(export))?)
+        Err(BackendError::conflict(format!(
+            "the pool does not know that a former cluster made the export of {}",
+            export.volume
+        )))
     }
 }

@@ -41,7 +41,9 @@ impl Records {
     /// Sorted.
     pub(crate) fn described_volumes(&self) -> Result<Vec<VolumeId>> {
         let names = self.disk.names(&self.descriptions_path())?;
-        Ok(names.iter().filter_map(|name| VolumeId::parse(name).ok()).collect())
+        let mut volumes = Vec::from_iter(names.iter().filter_map(|name| VolumeId::parse(name).ok()));
+        volumes.sort();
+        Ok(volumes)
     }
 
     /// `None` also for a damaged one, which the leader then writes again.

@@ -329,7 +329,7 @@ impl StorageServer for Service {
         &self,
         _: Request<v1::ReadLedgerBackupRequest>,
     ) -> Answer<v1::ReadLedgerBackupReply> {
-        let content = self.run(Work::Copy, |pool| pool.newest_ledger_backup()).await?;
+        let content = self.run(Work::Copy, |pool| pool.succession.newest_ledger_backup()).await?;
         Ok(Response::new(v1::ReadLedgerBackupReply { content }))
     }
 
@@ -358,7 +358,7 @@ impl StorageServer for Service {
         Ok(Response::new(v1::ListDescriptionsReply {
             descriptions: page.into_iter().map(|(id, text)| (id.into(), text)).collect(),
             next: next.map(String::from),
-            owner_silent_ms: self.pool.owner_silent_for().as_millis() as u64,
+            owner_silent_ms: self.pool.succession.owner_silent_for().as_millis() as u64,
         }))
     }
 
