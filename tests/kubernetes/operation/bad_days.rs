@@ -236,7 +236,7 @@ async fn lose_node(cluster: &Cluster, is_killed: bool) -> Result<()> {
 }
 
 fn rotate_key(cluster: &Cluster, is_killed: bool) -> Result<()> {
-    let key = format!("key-{is_killed}");
+    let key = if is_killed { "rds-csi-newer" } else { "rds-csi-new" };
     complete(cluster, &format!("rotate-key {key}"), is_killed)?;
     let (accepted, public) =
         (cluster.shell("cat authorized_keys")?, cluster.shell(&format!("cut -d ' ' -f 2 {key}.pub"))?);

@@ -153,7 +153,7 @@ fn values_of(installed: &Settings) -> Value {
     let mut values = json!({
         "topology": topology,
         "controller": {
-            "replicas": installed.replicas,
+            "replicas": installed.replicas, "requireDetachProof": installed.requires_detach_proof,
             "raft": {"heartbeatMs": installed.heartbeat_ms, "electionMinMs": installed.election_min_ms, "electionMaxMs": installed.election_max_ms},
             "nodeSelector": installed.controller_selector, "tolerations": installed.controller_tolerations,
         },

@@ -86,6 +86,7 @@ partial! {
         volumes: Volumes,
         topology: Labels,
         appliances: BTreeMap<String, ApplianceConfig>,
+        require_detach_proof: Option<bool>,
         timing: Timing,
         hotplug: Hotplug,
     }

@@ -47,6 +47,7 @@ pub(super) struct Settings {
     /// At least one.
     pub(super) appliances: Vec<Appliance>,
     pub(super) replicas: u64,
+    pub(super) requires_detach_proof: bool,
     pub(super) heartbeat_ms: u64,
     pub(super) election_min_ms: u64,
     pub(super) election_max_ms: u64,
@@ -138,6 +139,7 @@ impl Settings {
         Ok(Self {
             appliances: appliances(&config),
             replicas: controllers.spec.replicas,
+            requires_detach_proof: config.require_detach_proof.unwrap_or(true),
             heartbeat_ms: config.timing.heartbeat_ms,
             election_min_ms: config.timing.election_min_ms,
             election_max_ms: config.timing.election_max_ms,

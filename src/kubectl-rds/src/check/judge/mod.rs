@@ -61,6 +61,12 @@ pub(super) fn all(facts: &Facts) -> Report {
     if facts.settings.has_pair() || storage.as_ref().is_ok_and(|verdict| verdict.status == Status::Failed) {
         add("controller-storage", None, None, storage);
     }
+    if !facts.settings.requires_detach_proof {
+        let risk =
+            "a volume can get a second writer, because Kubernetes is trusted that a node has disconnected";
+        let remedy = "Set controller.requireDetachProof to true.";
+        add("detach-proof", None, None, Ok(Status::Warning.with(risk, remedy)));
+    }
     let appliances = &facts.settings.appliances;
     let with_plugin = Vec::from_iter(facts.nodes.iter().filter(|node| facts.has_plugin(node)));
     for one in appliances.iter().filter(|one| !with_plugin.iter().any(|node| one.serves(node))) {

@@ -240,6 +240,7 @@ const BROKEN: &[(Change, &str, Status, &str, &str)] = &[
     (|f| f.version = Ok("v1.31.9".to_owned()), "kubernetes", Failed, "too old", "Upgrade"),
     (|f| f.refusal = Ok(Some("baseline".to_owned())), "pod-security", Failed, "baseline", "create namespace rds-csi; kubectl label"),
     (|f| f.refusal = Err("Forbidden".into()), "pod-security", Unknown, "Forbidden", "administrator"),
+    (|f| f.settings.requires_detach_proof = false, "detach-proof", Warning, "second writer", "requireDetachProof"),
     (|f| f.settings.replicas = 5, "controller-nodes", Failed, "5 controllers", "Add"),
     (|f| f.nodes[1].spec.taints[0].key = "other".to_owned(), "controller-nodes", Failed, "allowed: 2", "tolerations"),
     (|f| (f.settings.replicas, f.settings.ledger_host_path) = (1, "/var/lib/rds-csi".to_owned()), "controller-nodes", Warning, "has no ledger", "exactly 1"),
