@@ -323,9 +323,14 @@ async fn volumes_of_the_go_driver_are_imported_only_if_appliance_and_kubernetes_
         println!("{}", ctl_ok(lab, &["adopt", "--from-json", text(&objects)?]).await?);
         ensure!(lab.ledger().await?.len() == 1, "a dry run changed the ledger");
 
-        for _ in 0..2 {
-            ctl_eventually_ok(lab, &[&arguments[..], &["--apply"]].concat()).await?;
-        }
+        ctl_eventually_ok(lab, &[&arguments[..], &["--apply", "--allow-refused"]].concat()).await?;
+        // The volume without a PersistentVolume may be another installation's, so it does not count.
+        let repeated = ctl(lab, &[&arguments[..], &["--apply"]].concat()).await?;
+        ensure!(
+            !repeated.success && repeated.stderr.contains("incomplete: 4 refused"),
+            "{}",
+            repeated.stderr
+        );
         ensure!(lab.appliance()? == before, "the import changed the appliance");
         ensure!(lab.ledger().await?.len() == 3, "{:?}", lab.ledger().await?);
         let migrating = id(1);
