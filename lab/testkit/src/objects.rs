@@ -68,7 +68,7 @@ pub fn pod_of(kind: &str, name: &str, node: &str, claims: &[&str]) -> Value {
 
 /// The Lease of a node. Putting it again renews it.
 pub fn lease(node: &str) -> Value {
-    json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "spec": {},
+    json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "spec": {"leaseDurationSeconds": 40},
            "metadata": {"name": node, "namespace": "kube-node-lease"}})
 }
 

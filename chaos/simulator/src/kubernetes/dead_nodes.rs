@@ -131,6 +131,7 @@ impl Orchestrator for SimOrchestrator {
         Ok(LeaseAges {
             unchanged_for: lock(&self.world.signs.renewed_at).iter().map(age).collect(),
             reachable_for: Duration::MAX,
+            ..LeaseAges::default()
         })
     }
 

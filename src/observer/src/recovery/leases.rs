@@ -8,6 +8,7 @@ use std::time::Duration;
 use kube::Client;
 use kube::api::ListParams;
 use parking_lot::{Mutex, MutexGuard};
+use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 use types::NodeId;
 
@@ -22,6 +23,19 @@ const WATCH_PAUSE: Duration = Duration::from_millis(500);
 /// The HTTP status of a watch whose resource version is too old.
 const GONE: u16 = 410;
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Lease {
+    metadata: Identity,
+    spec: LeaseSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct LeaseSpec {
+    lease_duration_seconds: Option<u32>,
+}
 
 #[derive(Clone)]
 pub(super) struct Leases(Arc<Mutex<Seen>>);
@@ -88,17 +102,30 @@ impl Leases {
     pub(super) async fn ages(&self, api: &JsonApi) -> Result<LeaseAges, String> {
         let asked_at = Instant::now();
         let mut leases = Vec::new();
-        let each = |item: Item| item.identity().map(|lease| leases.push(lease));
+        let each = |item: Item| {
+            let lease =
+                item.parse().or_else(|_| Ok(Lease { metadata: item.identity()?, ..Lease::default() }));
+            lease.map(|lease| leases.push(lease))
+        };
         let listed = api.list(COLLECTION, ListParams::default(), TIMEOUT, each).await;
         let mut seen = self.seen();
         listed.inspect_err(|_| seen.failed_at = Instant::now())?;
-        let age = |lease: &Identity| {
+        let age = |Lease { metadata: lease, .. }: &Lease| {
             let name = lease.name.as_str();
             let age = seen.note(name, &lease.resource_version);
             // The list may be as old as its request.
             Some((NodeId::parse(name).ok()?, age.saturating_sub(asked_at.elapsed())))
         };
         let unchanged_for = leases.iter().filter_map(age).collect();
-        Ok(LeaseAges { unchanged_for, reachable_for: asked_at.saturating_duration_since(seen.failed_at) })
+        let duration = |lease: &Lease| {
+            let seconds = lease.spec.lease_duration_seconds?;
+            Some((NodeId::parse(&lease.metadata.name).ok()?, Duration::from_secs(seconds.into())))
+        };
+        let durations = leases.iter().filter_map(duration).collect();
+        Ok(LeaseAges {
+            unchanged_for,
+            durations,
+            reachable_for: asked_at.saturating_duration_since(seen.failed_at),
+        })
     }
 }

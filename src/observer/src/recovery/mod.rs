@@ -21,6 +21,8 @@ pub use cluster::Cluster;
 #[derive(Debug, Clone, Default)]
 pub struct LeaseAges {
     pub unchanged_for: BTreeMap<NodeId, Duration>,
+    /// kubelet's `nodeLeaseDurationSeconds`, if the Lease has it.
+    pub durations: BTreeMap<NodeId, Duration>,
     /// The time since the API server last failed. Before that, a node may have tried to renew its Lease in vain.
     pub reachable_for: Duration,
 }

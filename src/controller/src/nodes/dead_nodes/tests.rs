@@ -138,6 +138,14 @@ fn a_death_is_found_once_the_lease_is_missed_also_by_a_new_leader_that_no_node_h
 }
 
 #[test]
+fn a_longer_lease_is_missed_later() {
+    let mut scene = Scene::healthy(0);
+    scene.leases.durations.insert(node("a"), Duration::from_secs(120));
+    assert_eq!(scene.run(3 * RENEWAL, DEAD), Verdict::Alive);
+    assert_eq!(scene.run(RENEWAL, DEAD), Verdict::Dead);
+}
+
+#[test]
 fn any_one_witness_keeps_a_node_alive() {
     for (what, heard) in [
         ("the plugin is killed", Heard { sessions: "bc", ..ALL }),

@@ -30,8 +30,8 @@ const STRANGER_ROUNDS: u32 = 20;
 const KEEP_ALIVE_MARGIN: Duration = Duration::from_secs(1);
 /// That of an idle host with the default timeout. Below it, the host's volumes are not looked at.
 const USUAL_SILENCE: Duration = Duration::from_secs(3);
-/// kubelet renews its Lease every 10 s, and adds up to 4 % at random.
-const LEASE_SILENCE: Duration = Duration::from_secs(11);
+/// kubelet's default. A shorter one does not hasten a verdict.
+const LEASE_DURATION: Duration = Duration::from_secs(40);
 /// A node that fell silent this much earlier is no part of the same failure. It may be off for maintenance.
 const UNRELATED: Duration = Duration::from_secs(300);
 
@@ -141,14 +141,14 @@ impl Witnesses {
         let may_reconnect = !self.server_failures.contains_key(node)
             && (has_outlived || !signs.was_connected)
             && signs.disconnected_rounds < reconnect_rounds(ledger, node);
-        if age.min(leases.reachable_for) < LEASE_SILENCE || may_reconnect {
+        if age.min(leases.reachable_for) < lease_silence(leases, node) || may_reconnect {
             return Verdict::Alive;
         }
         let others = leases.unchanged_for.iter().filter(|(other, since)| {
             *other != node && ledger.recovery(other).is_none() && **since < age + UNRELATED
         });
         let doubt = self.doubt_about_server(ledger, node).or_else(|| {
-            let (other, _) = others.clone().find(|(_, since)| **since >= LEASE_SILENCE)?;
+            let (other, _) = others.clone().find(|(other, since)| **since >= lease_silence(leases, other))?;
             Some(format!("node {other} is silent too, so the network may be at fault"))
         });
         if let Some(why) = doubt {
@@ -223,4 +223,9 @@ fn on_servers<'a>(ledger: &'a State, node: &'a NodeId) -> impl Iterator<Item = &
 fn may_be_connected(ledger: &State, node: &NodeId) -> bool {
     let mut attachments = on_servers(ledger, node).filter_map(|volume| volume.attachments.get(node));
     attachments.any(|attachment| attachment.connection != Connection::Disconnected)
+}
+
+/// kubelet renews its Lease after a quarter of the duration, and adds up to 4 % at random.
+fn lease_silence(leases: &LeaseAges, node: &NodeId) -> Duration {
+    leases.durations.get(node).map_or(LEASE_DURATION, |own| LEASE_DURATION.max(*own)) / 4 * 11 / 10
 }
