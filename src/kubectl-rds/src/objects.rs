@@ -40,7 +40,7 @@ pub(crate) type VmSnapshot = Object<VmSnapshotSpec, VmSnapshotStatus>;
 pub(crate) type VmSnapshotContent = Object<VmSnapshotContentSpec>;
 pub(crate) type VolumeSnapshot = Object<VolumeSnapshotSpec, VolumeSnapshotStatus>;
 pub(crate) type VolumeAttachment = Object<VolumeAttachmentSpec, VolumeAttachmentStatus>;
-/// A StatefulSet or a DaemonSet.
+/// A StatefulSet, a DaemonSet or a Deployment.
 pub(crate) type Workload = Object<WorkloadSpec, WorkloadStatus>;
 
 partial! {
@@ -152,7 +152,14 @@ partial! {
         #[serde(skip_serializing_if = "Option::is_none")]
         toleration_seconds: Option<i64>,
     }
-    struct Container { name: String, command: Option<Vec<String>>, env: Vec<Variable>, ports: Vec<ContainerPort> }
+    struct Container {
+        name: String,
+        image: String,
+        command: Option<Vec<String>>,
+        args: Vec<String>,
+        env: Vec<Variable>,
+        ports: Vec<ContainerPort>,
+    }
     struct Variable { name: String, value: String }
     struct ContainerPort { name: String, container_port: u64 }
     struct PodVolume { name: String, persistent_volume_claim: ClaimSource, ephemeral: Option<Unread>, host_path: Directory }

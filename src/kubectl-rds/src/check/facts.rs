@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use super::Options;
 use super::helm::Given;
 use super::manifests::Manifests;
+use super::neighbours::Neighbours;
 use super::pods::{self, Pods};
 use super::probe::{Answer, Probe, appliances_per_probe};
 use super::settings::{Appliance, Settings, is_selected};
@@ -80,6 +81,8 @@ pub(super) struct Facts {
     pub(super) kubevirt_namespaces: Known<Vec<String>>,
     /// Those that run.
     pub(super) cdi_versions: Known<Vec<String>>,
+    /// They are listed only after the installation.
+    pub(super) neighbours: Known<Neighbours>,
     pub(super) persistent_volumes: Known<Vec<PersistentVolume>>,
     /// The names of the driver's VolumeSnapshotContents. They are listed only while it has no node plugins.
     pub(super) snapshots: Known<Vec<String>>,
@@ -121,12 +124,12 @@ pub(super) struct Gateway {
     pub(super) port: u64,
 }
 
-fn known<T>(result: Result<T>) -> Known<T> {
+pub(super) fn known<T>(result: Result<T>) -> Known<T> {
     result.map_err(|error| format!("{error:#}").into())
 }
 
 /// The objects of a CustomResourceDefinition; none if it is not installed.
-fn all_of<T: DeserializeOwned + Default>(
+pub(super) fn all_of<T: DeserializeOwned + Default>(
     kubectl: &Kubectl,
     crds: &Known<Vec<String>>,
     crd: &str,
@@ -260,6 +263,11 @@ impl Facts {
             settings,
             ledger_provisioner: ledger_class.map(|class| class.unwrap_or_default().provisioner),
             vmis,
+            neighbours: if installation.is_some() {
+                Neighbours::find(kubectl, &crds)
+            } else {
+                Ok(Neighbours::default())
+            },
             snapshots: snapshots.map(|all| all.into_iter().filter_map(own_name).collect()),
             cdi_versions: cdis.map(|all| all.into_iter().map(|one| one.status.observed_version).collect()),
             version: known(version).map(|version| version.git_version),

@@ -5,6 +5,7 @@ mod facts;
 mod helm;
 mod judge;
 mod manifests;
+mod neighbours;
 mod pods;
 mod probe;
 mod report;

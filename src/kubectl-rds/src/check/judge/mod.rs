@@ -7,7 +7,7 @@ mod nodes;
 mod pairs;
 mod takeover;
 
-use super::facts::{Facts, Gap, Known};
+use super::facts::{CDI_CRD, Facts, Gap, Known};
 use super::report::{Report, Status, Verdict};
 use super::settings::Appliance;
 use crate::DEFAULT_APPLIANCE;
@@ -66,6 +66,16 @@ pub(super) fn all(facts: &Facts) -> Report {
             "a volume can get a second writer, because Kubernetes is trusted that a node has disconnected";
         let remedy = "Set controller.requireDetachProof to true.";
         add("detach-proof", None, None, Ok(Status::Warning.with(risk, remedy)));
+    }
+    match &facts.neighbours {
+        Ok(neighbours) => {
+            for (check, verdict) in neighbours.warnings(facts.has_crd(CDI_CRD) == Ok(true)) {
+                add(check, None, None, Ok(verdict));
+            }
+        }
+        // An unknown list of CRDs has its lines above.
+        Err(_) if facts.crds.is_err() => {}
+        Err(gap) => add("velero", None, None, Err(gap.clone())),
     }
     let appliances = &facts.settings.appliances;
     let with_plugin = Vec::from_iter(facts.nodes.iter().filter(|node| facts.has_plugin(node)));

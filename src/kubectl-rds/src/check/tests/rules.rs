@@ -8,6 +8,7 @@ use serde_json::json;
 use crate::check::facts::{Facts, Installation, Known};
 use crate::check::judge;
 use crate::check::manifests::Manifests;
+use crate::check::neighbours::Neighbours;
 use crate::check::probe::{Answer, Probe};
 use crate::check::report::Status::{self, Failed, Unknown, Warning};
 use crate::check::report::{Format, Row};
@@ -65,6 +66,7 @@ fn before_installation() -> Facts {
         persistent_volumes: Ok(Vec::new()),
         ledger_provisioner: Ok(String::new()),
         vmis: Ok(Vec::new()),
+        neighbours: Ok(Neighbours::default()),
         snapshots: Ok(Vec::new()),
         refusal: Ok(None),
         has_namespace: false,
@@ -241,6 +243,8 @@ const BROKEN: &[(Change, &str, Status, &str, &str)] = &[
     (|f| f.refusal = Ok(Some("baseline".to_owned())), "pod-security", Failed, "baseline", "create namespace rds-csi; kubectl label"),
     (|f| f.refusal = Err("Forbidden".into()), "pod-security", Unknown, "Forbidden", "administrator"),
     (|f| f.settings.requires_detach_proof = false, "detach-proof", Warning, "second writer", "requireDetachProof"),
+    (|f| f.neighbours.as_mut().unwrap().profiles = typed!([{"status": {"provisioner": DRIVER}}]), "storage-profiles", Warning, "no access modes", "`classes`"),
+    (|f| f.neighbours = Err("Forbidden".into()), "velero", Unknown, "Forbidden", "administrator"),
     (|f| f.settings.replicas = 5, "controller-nodes", Failed, "5 controllers", "Add"),
     (|f| f.nodes[1].spec.taints[0].key = "other".to_owned(), "controller-nodes", Failed, "allowed: 2", "tolerations"),
     (|f| (f.settings.replicas, f.settings.ledger_host_path) = (1, "/var/lib/rds-csi".to_owned()), "controller-nodes", Warning, "has no ledger", "exactly 1"),
