@@ -37,6 +37,13 @@ pub(super) fn parse_pool(text: &str) -> Result<ApplianceName, String> {
     parse_name(text)
 }
 
+/// For an operator who may have forgotten the flag. `None` unless the machine has further pools.
+pub(super) fn further_pools(all: &[Instance]) -> Option<String> {
+    let flags = Vec::from_iter(all.iter().filter_map(|one| Some(format!("--pool {}", one.0.as_ref()?))));
+    (!flags.is_empty())
+        .then(|| format!("this is for the machine's first pool; for another one, add {}", flags.join(" or ")))
+}
+
 impl Instance {
     /// The pools that have a settings file.
     pub(super) fn all() -> Vec<Self> {
@@ -130,5 +137,17 @@ impl Instance {
     pub(super) fn login_command_lines(&self) -> [String; 2] {
         let pool = self.0.as_ref().map(|name| format!("--pool={name}\0")).unwrap_or_default();
         ["login", "serve"].map(|command| format!("rds-csi\0storage-server\0{command}\0{pool}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_flag_is_named_only_on_a_machine_with_further_pools() {
+        let all = [Instance::default(), Instance(parse_pool("large").ok())];
+        assert_eq!(further_pools(&all[..1]), None);
+        assert!(further_pools(&all).is_some_and(|note| note.ends_with("add --pool large")));
     }
 }

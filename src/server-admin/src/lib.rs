@@ -145,9 +145,27 @@ enum MaintenanceStep {
     End,
 }
 
+impl Command {
+    /// Whether a person runs it for one pool, and not a unit or a login.
+    fn is_typed(&self) -> bool {
+        use Action::{Pair, Restore, Run, Serve, Stop};
+        !matches!(
+            self,
+            Self::Upgrade { .. }
+                | Self::Authorize(_)
+                | Self::Activate
+                | Self::Login
+                | Self::Configured(Run { .. } | Serve | Pair | Stop | Restore { unconfirmed: false })
+        )
+    }
+}
+
 pub async fn run(arguments: ServerArguments) -> Result<(), Failure> {
     let instance = Instance(arguments.pool);
     let path = if instance.0.is_some() { instance.settings() } else { arguments.config };
+    if arguments.command.is_typed() && path == Path::new(SETTINGS) {
+        instance::further_pools(&Instance::all()).iter().for_each(|note| eprintln!("note: {note}"));
+    }
     match arguments.command {
         Command::Setup(setup) => setup.run(&instance, &path).await,
         Command::Uninstall(uninstall) => uninstall.run(&instance, &path),
@@ -232,6 +250,7 @@ impl Action {
                 locked::unlock(instance, &config, encryption_key.as_deref())
             }
             Self::Init => {
+                setup::require_mounted(&config.directory)?;
                 let when = if Pool::init(&config)? { "now" } else { "already" };
                 print(&format!("{} is a pool {when}\n", config.directory.display()))
             }

@@ -51,6 +51,7 @@ pub(super) use activation::{activate, restart_service};
 pub(super) use authorize::AuthorizeArguments;
 use encryption::secret::Secret;
 use pair::invitation::Invitation;
+pub(super) use pool::require_mounted;
 use protection::Protection;
 use step::Step;
 pub(super) use uninstall::UninstallArguments;

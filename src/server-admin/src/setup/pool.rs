@@ -15,6 +15,17 @@ use crate::setup::disk::fstab::{self, FSTAB};
 
 const ONE_POOL: &str = "setup never replaces a pool";
 
+/// A new pool in the mount point of a missing disk would be hidden by that disk, with all of its volumes.
+pub(crate) fn require_mounted(directory: &Path) -> Result<()> {
+    let is_listed = fstab::read()?.iter().any(|entry| entry.target == directory);
+    ensure!(
+        !is_listed || storage_server::is_mount_point(directory),
+        "{FSTAB} has a disk for {0}, which is not mounted; run `mount {0}`",
+        directory.display()
+    );
+    Ok(())
+}
+
 pub(super) async fn examine(path: &Path, config: &ServerConfig) -> Result<Vec<Step>> {
     let steps = async { steps(Disk::open(path)?, config).await };
     steps.await.with_context(|| format!("--disk {}", path.display()))

@@ -2,6 +2,7 @@
 //!
 //! Each pool has its own port, which only its exports open. So nodes find a locked pool's port closed, and keep retrying.
 
+use std::fs;
 use std::io::IsTerminal;
 use std::path::Path;
 
@@ -38,8 +39,17 @@ pub(crate) fn why_unusable(instance: &Instance, config: &ServerConfig) -> Option
 pub(crate) fn finding(instance: &Instance) -> Option<Finding> {
     let entry = crypttab::find(instance)?;
     let file = entry.key_file.display();
+    let devices = tool("lsblk", &["--raw", "--noheadings", "--output=KNAME,UUID"]).run().unwrap_or_default();
+    let clone =
+        unused_with(&devices, &entry.uuid.to_string(), Path::new("/sys/class/block")).unwrap_or_default();
     let (verdict, detail) = match why_locked(instance) {
         Some(why) => (Verdict::Failed, why),
+        None if !clone.is_empty() => (
+            Verdict::Warning,
+            format!(
+                "/dev/{clone} has the UUID of the pool's disk, so a boot could unlock that copy; take it out of the machine"
+            ),
+        ),
         None if entry.has_tpm => (Verdict::Ok, "LUKS, set to be unlocked by the TPM".to_owned()),
         None if !entry.key_file.is_absolute() => {
             (Verdict::Ok, "LUKS; each boot needs the passphrase".to_owned())
@@ -51,6 +61,14 @@ pub(crate) fn finding(instance: &Instance) -> Option<Finding> {
         ),
     };
     Some(Finding { subject: "encryption", verdict, detail })
+}
+
+/// A device of `lsblk`'s list that has this UUID, and no device on top. The unlocked disk has one, as has each path of a multipath.
+fn unused_with<'a>(devices: &'a str, uuid: &str, sysfs: &Path) -> Option<&'a str> {
+    let is_unused = |name: &&str| {
+        fs::read_dir(sysfs.join(name).join("holders")).is_ok_and(|mut all| all.next().is_none())
+    };
+    devices.lines().filter_map(|line| line.strip_suffix(uuid)?.strip_suffix(' ')).find(is_unused)
 }
 
 pub(crate) fn unlock(instance: &Instance, config: &ServerConfig, key: Option<&Path>) -> Result<()> {
@@ -77,4 +95,19 @@ pub(crate) fn unlock(instance: &Instance, config: &ServerConfig, key: Option<&Pa
             .context("the pool is unlocked, but not served")?;
     }
     print("the pool is unlocked\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unused_device_with_the_uuid_is_a_clone() {
+        let sysfs = tempfile::tempdir().unwrap();
+        for directory in ["vda/holders", "vdb/holders/dm-0", "vdc/holders"] {
+            fs::create_dir_all(sysfs.path().join(directory)).unwrap();
+        }
+        assert_eq!(unused_with("vda other\nvdb own\nvdc \n", "own", sysfs.path()), None);
+        assert_eq!(unused_with("vda other\nvdb own\nvdc own\n", "own", sysfs.path()), Some("vdc"));
+    }
 }
