@@ -42,6 +42,8 @@ const KNOWN: &[(&str, usize, &str)] = &[
     ("src/bounded-http/src/lib.rs", 1, "a method named `request`, which is not the client's"),
     ("src/controller/src/config/mod.rs", 1, "the administrator's settings"),
     ("src/controller/src/migrations/reaper/mod.rs", 1, "a method named `request`, which is not the client's"),
+    ("src/controller/src/pools/descriptions.rs", 1, "MAX_DESCRIPTION_BYTES"),
+    ("src/controller/src/restore/survey.rs", 1, "MAX_DESCRIPTION_BYTES"),
     ("src/controller/src/restore/backup.rs", 1, "an operator's file, in pieces of limited size"),
     ("src/controller/src/restore/mod.rs", 1, "calls backup.rs"),
     ("src/controller/src/restore/objects/parse.rs", 1, "json::Limits"),

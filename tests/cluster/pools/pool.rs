@@ -1,10 +1,13 @@
 //! The pool and the ledger belong together: other pools and clusters are refused, and differences are repaired or shown. The
 //! Linux server is the real program, with a simulated NVMe target.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use csi_client::create;
@@ -16,6 +19,7 @@ use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
 use tests::requests::{MIB, eventually, retry};
 use tests::server::{self, offered};
 use tests::{Lab, lose_everything, tools};
+use tokio::time::timeout;
 
 use crate::pools::linux::cluster;
 
@@ -116,6 +120,25 @@ async fn reach_term(lab: &mut Lab, term: u64) -> Result<()> {
     Ok(())
 }
 
+/// A client plays the leader of the pool's owner. RouterOS cannot tell whether that runs.
+async fn expect_no_rebuild_beside_owner(lab: &Lab) -> Result<()> {
+    let owner = server::client(lab)?;
+    let Some(pool) = &owner.succession else { return Ok(()) };
+    let identity = owner.identity().await?.context("no identity")?;
+    let cluster = identity.owner.clone().context("no owner")?;
+    owner.require_ownership()?.act_for(backend::Claimant { cluster, pool: identity.pool.clone() });
+    let mut rebuilding = pin!(rebuild(lab, "rebuild"));
+    let printed = loop {
+        pool.describe(BTreeMap::new()).await?;
+        if let Ok(printed) = timeout(Duration::from_secs(5), &mut rebuilding).await {
+            break printed?;
+        }
+    };
+    ensure!(printed.contains("another cluster is using the pool"), "{printed}");
+    ensure!(owner.identity().await? == Some(identity), "the pool was taken");
+    Ok(())
+}
+
 async fn second_cluster_needs_a_rebuild(lab: &mut Lab) -> Result<()> {
     let volume = ConnectedVolume::create(lab, &lab.csi("controller-0")?, "first", NODE).await?;
     let (pool, first) = (pool_id(lab).await?, lab.status("controller-0").await?.cluster_id);
@@ -133,6 +156,7 @@ async fn second_cluster_needs_a_rebuild(lab: &mut Lab) -> Result<()> {
     expect_refused(lab, &[&first]).await?;
     ensure!(appliance.volumes.list().await?.len() == 1);
 
+    expect_no_rebuild_beside_owner(lab).await?;
     rebuild(lab, "rebuild").await?;
     let csi = lab.csi("controller-0")?;
     retry("create", || csi.create(create("second", MIB))).await?;

@@ -9,7 +9,7 @@ use proto::storage::v1::{
     DescribeRequest, EndFormerExportRequest, ListDescriptionsRequest, ReadLedgerBackupRequest,
 };
 use tasks::timeout;
-use types::VolumeId;
+use types::{MAX_DESCRIPTION_BYTES, VolumeId};
 
 use super::{LinuxServer, timed_out};
 use crate::{BackendError, Claimant, ExportId, Succession};
@@ -36,7 +36,8 @@ impl Succession for LinuxServer {
             let is_last = page.next.is_none() || page.descriptions.is_empty();
             for (id, text) in page.descriptions {
                 bytes += id.len() + text.len() + 1;
-                all.extend(VolumeId::parse(&id).ok().map(|id| (id, text)));
+                let id = VolumeId::parse(&id).ok().filter(|_| text.len() <= MAX_DESCRIPTION_BYTES);
+                all.extend(id.map(|id| (id, text)));
             }
             if bytes > MAX_DESCRIPTIONS_BYTES {
                 return Err(BackendError::unavailable(format!(

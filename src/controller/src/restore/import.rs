@@ -9,12 +9,15 @@ use tasks::Instant;
 use backend::{BackendError, Disk, Inventory, StoredSnapshot};
 use futures::future::try_join_all;
 use proto::operator::v1::{TakeInPart, TakeInReply, TakeInRow};
-use state_machine::{ApplianceName, Command, NodeId, Refusal, SnapshotId, State, VolumeId, truncate};
+use state_machine::{
+    ApplianceName, Command, NodeId, OWNER_SILENCE, Refusal, SnapshotId, State, VolumeId, truncate,
+};
 use tonic::{Code, Status};
 
 use super::import_plan::{Planned, Planner};
 use super::import_rules::{Facts, NodeReports};
 use super::objects::{Objects, PersistentVolume};
+use super::survey::if_able;
 use super::{MAX_CONCURRENT, Restorer, collect, unreached};
 use crate::nodes::sessions::ConnectionState;
 use crate::pools::Appliance;
@@ -46,6 +49,29 @@ impl Survey {
     fn may_be_in_other_use(&self, objects: &Objects) -> bool {
         (self.other_identity.is_some() || self.foreign_term.is_some())
             && self.disks.iter().all(|disk| objects.volumes_with(disk.volume.as_str()).is_empty())
+    }
+
+    /// An owner that was lost a moment ago looks like one that runs, so this can take [`OWNER_SILENCE`].
+    async fn require_stopped_owner(&self) -> Result<(), Status> {
+        let Some(server) = &self.appliance.backend().succession else { return Ok(()) };
+        let silence = async || match if_able(server.descriptions().await) {
+            Ok(found) => Ok(found.map_or(OWNER_SILENCE, |(_, silence)| silence)),
+            Err(error) => Err(unreached(&self.appliance, &error)),
+        };
+        let mut last = silence().await?;
+        while last < OWNER_SILENCE {
+            tasks::sleep((OWNER_SILENCE - last).min(OWNER_SILENCE / 10)).await;
+            let now = silence().await?;
+            if now < last {
+                return Err(Status::failed_precondition(self.appliance.about(
+                    "another cluster is using the pool, and this one has no PersistentVolume for its volumes; check the pool's \
+                     address. To take the pool, first stop that cluster's controllers"
+                        .to_owned(),
+                )));
+            }
+            last = now;
+        }
+        Ok(())
     }
 
     fn has_disk(&self, handle: &str) -> bool {
@@ -89,6 +115,16 @@ impl Restorer {
             surveys.push(self.survey(appliance, &state).await?);
         }
         let warnings = leave_out_foreign_pools(&mut surveys, &request);
+        // That flag is given after a confirmation that the former cluster may be cut off.
+        if apply && rebuild && !end_former_exports {
+            // A pool that admits this cluster hears this cluster's own leader.
+            let doubtful = |one: &&Survey| {
+                one.other_identity.is_some()
+                    && !one.disks.is_empty()
+                    && one.may_be_in_other_use(&request.objects)
+            };
+            try_join_all(surveys.iter().filter(doubtful).map(Survey::require_stopped_owner)).await?;
+        }
         // Before the plan, or a former node that is still connected would be imported as the volume's holder.
         if apply && rebuild && end_former_exports {
             self.take_over(&surveys, &state, rebuild, deadline).await?;

@@ -10,7 +10,7 @@ use crate::csi_service::ControllerService;
 use crate::pools::Appliance;
 
 /// A server before 0.5.0 rejects the question.
-fn if_able<T>(answer: Result<T, BackendError>) -> Result<Option<T>, BackendError> {
+pub(super) fn if_able<T>(answer: Result<T, BackendError>) -> Result<Option<T>, BackendError> {
     match answer {
         Err(BackendError::Rejected { .. }) => Ok(None),
         answer => answer.map(Some),

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use proto::operator::v1::{PoolSurvey, SurveyPoolsReply, SurveyedExport, SurveyedVolume};
 use proto::status::Report;
+use types::OWNER_SILENCE;
 
 use super::order::Order;
 use super::{pod_of, some, status};
@@ -15,8 +16,6 @@ use crate::kubectl::Kubectl;
 use crate::objects::{PersistentVolume, Pod, VolumeAttachment};
 use crate::{DRIVER, say};
 
-/// A leader is heard in its pools every 5 s.
-const OWNER_SILENCE: Duration = Duration::from_secs(30);
 const SURVEY_LIMIT: Duration = Duration::from_secs(90);
 
 /// The volumes without which the command may end.

@@ -151,6 +151,16 @@ fn check_pools(facts: &Facts, options: &Options) -> Result<()> {
         );
     }
     let leave = &options.leave;
+    // The ledger would not know the node, and so report the volume as detached while that node writes.
+    for (id, object) in facts.objects.iter().filter(|(id, _)| leave.names(id)) {
+        let is_stored = facts.volumes().any(|(_, volume)| volume.id == *id);
+        let its =
+            facts.attachments.iter().filter(|one| one.spec.source.persistent_volume_name == object.name());
+        let nodes =
+            its.filter(|one| one.status.attached && !one.is_being_deleted()).map(|one| &one.spec.node_name);
+        let nodes = Vec::from_iter(nodes.filter(|node| is_stored && !options.node_is_off.contains(node)));
+        ensure!(nodes.is_empty(), "--leave: {id} is in use on {}; first stop its pods", some(nodes));
+    }
     for pool in facts.pools.iter().filter(|_| !leave.unclaimed) {
         let unclaimed = pool
             .volumes
@@ -296,6 +306,18 @@ mod tests {
             );
             assert_eq!(refusal(&facts, flags), "");
         }
+    }
+
+    #[test]
+    fn a_volume_in_use_is_not_left_out() {
+        let mut facts = lost();
+        facts.objects = typed!({"a": {"metadata": {"name": "pv-a"}}, "b": {}});
+        facts.attachments = typed!([{"spec": {"nodeName": "node-a", "source": {"persistentVolumeName": "pv-a"}}, "status": {"attached": true}}]);
+        assert!(refusal(&facts, "--leave a").contains("in use on node-a"));
+        assert_eq!(refusal(&facts, "--leave b") + &refusal(&facts, "--leave a --node-is-off node-a"), "");
+        // No detachment completes without a ledger.
+        facts.attachments[0].metadata.deletion_timestamp = Some(String::new());
+        assert_eq!(refusal(&facts, "--leave a"), "");
     }
 
     #[test]

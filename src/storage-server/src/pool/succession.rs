@@ -18,7 +18,7 @@ const MAX_PAGE_BYTES: usize = 4 << 20;
 const MAX_BACKUP_BYTES: u64 = 120 << 20;
 
 /// Some descriptions, and the last of their volumes if more follow.
-pub type DescriptionPage = (BTreeMap<VolumeId, String>, Option<VolumeId>);
+pub(super) type DescriptionPage = (BTreeMap<VolumeId, String>, Option<VolumeId>);
 
 #[derive(Debug)]
 pub(crate) struct Succession {

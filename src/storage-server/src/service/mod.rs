@@ -31,7 +31,7 @@ use tonic::codegen::BoxStream;
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
 use tonic::{Request, Response, Status};
-use types::{AppliancePath, SnapshotId, VolumeId};
+use types::{AppliancePath, MAX_DESCRIPTION_BYTES, SnapshotId, VolumeId};
 
 use crate::pool::Pool;
 use parse::{
@@ -43,8 +43,6 @@ pub(crate) use workers::Workers;
 
 /// The largest request is a backup of the ledger, and a restore accepts no larger one.
 const MAX_REQUEST_BYTES: usize = 256 << 20;
-/// Well above what the controllers send.
-const MAX_DESCRIPTION_BYTES: usize = 256 << 10;
 /// How soon a request that waits for a hung disk is answered, once that is known.
 const HEALTH_POLL: Duration = Duration::from_millis(250);
 
