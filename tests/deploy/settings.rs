@@ -55,13 +55,15 @@ fn projected(objects: &Objects, workload: &Workload<'_>, container: &Value) -> B
             files.insert(format!("{}/{path}", text(mount, "mountPath")), content.to_owned());
         };
         for source in list(volume, "projected/sources") {
-            if let Some(config_map) = source.get("configMap") {
+            // As in a new installation, in which the plugin has not created them.
+            let required = |kind| source.get(kind).filter(|one: &&Value| one["optional"] != true);
+            if let Some(config_map) = required("configMap") {
                 let found = objects.find("ConfigMap", text(config_map, "name")).expect("a ConfigMap");
                 for (name, content) in found["data"].as_object().expect("files") {
                     put(name, content.as_str().expect("a text"));
                 }
             }
-            for item in source.get("secret").map_or(&[][..], |secret| list(secret, "items")) {
+            for item in required("secret").map_or(&[][..], |secret| list(secret, "items")) {
                 put(text(item, "path"), text(item, "key"));
             }
             if let Some(token) = source.get("serviceAccountToken") {

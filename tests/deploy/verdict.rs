@@ -173,8 +173,7 @@ fn only_files_that_have_passed_the_gate_are_published() {
         git tag --force v{RELEASE}"
     );
     // These need registries and the workspace.
-    let stand_ins = r#"echo true | tee deploy/pin-images >deploy/sbom; tests/long doc pair
-        helm=$(readlink ../bin/helm); rm ../bin/helm; echo "[ \$1 = push ] || exec $helm \"\$@\"" >../bin/helm; chmod +x ../bin/helm"#;
+    let stand_ins = "echo true | tee deploy/pin-images >deploy/sbom; tests/long doc pair";
     let release = format!("deploy/release --only amd64 --push {REGISTRY} 2>&1");
     let failed = shell(&work, &format!("{stand_ins}; {commit}; DO=false {release} || true"));
     assert!(failed.contains("the gate has failed"), "{failed}");

@@ -202,7 +202,8 @@ async fn a_read_only_restore_of_a_backups_snapshot_stays_read_only_through_a_reb
                      "csi": {"driver": "rds.csi.srvlab.io", "volumeHandle": id, "volumeAttributes": copy.volume_context}}});
         fs::write(&objects, json!({"kind": "List", "items": [object]}).to_string())?;
         lose_everything(lab).await?;
-        ctl_eventually_ok(lab, &["rebuild", "--from-json", &objects, "--apply"]).await?;
+        // The source has no PersistentVolume.
+        ctl_eventually_ok(lab, &["rebuild", "--from-json", &objects, "--apply", "--allow-refused"]).await?;
         let read = csi_client::Volume { capability: readers, ..csi_client::Volume::rwx_block(id) };
         eventually("it is attached", async || Ok(csi.publish_with(&read, "node-a").await?)).await?;
         expect_refused(csi.publish(id, "node-a").await, Code::FailedPrecondition, &["restored as ReadOnlyMany"])

@@ -9,6 +9,8 @@ const ESCALATING_VERBS: [&str; 3] = ["bind", "escalate", "impersonate"];
 /// Suffixes of Secrets that are not in the chart: the Job or cert-manager creates them, and the user the
 /// appliance's.
 const EXTERNAL_SECRETS: [&str; 4] = ["-controller-tls", "-operator-tls", "-node-ca", "-appliance"];
+/// The plugin creates them, so a pod has to start without them.
+const OF_PLUGIN: [&str; 2] = ["rds-csi-recovery", "rds-csi-rotated-keys"];
 /// Part of the first line of a PEM private key. Split, so that scanners for secrets do not report this file.
 const PRIVATE_KEY: &str = concat!("PRIVATE ", "KEY-----");
 
@@ -83,6 +85,10 @@ pub(super) fn no_secret_values(objects: &Objects) -> Vec<String> {
     secrets.chain(keys).chain(variables).collect()
 }
 
+fn is_required(source: &&Value) -> bool {
+    !(OF_PLUGIN.contains(&text(source, "name")) && source["optional"] == true)
+}
+
 /// References to service accounts, ConfigMaps, roles and Secrets.
 pub(super) fn references(objects: &Objects) -> Vec<String> {
     let mut found = Vec::new();
@@ -95,7 +101,7 @@ pub(super) fn references(objects: &Objects) -> Vec<String> {
         expect(workload.object, "ServiceAccount", text(workload.spec(), "serviceAccountName"));
         for volume in list(workload.spec(), "volumes") {
             for source in list(volume, "projected/sources") {
-                if let Some(config_map) = source.get("configMap") {
+                if let Some(config_map) = source.get("configMap").filter(is_required) {
                     expect(workload.object, "ConfigMap", text(config_map, "name"));
                 }
             }
@@ -110,7 +116,10 @@ pub(super) fn references(objects: &Objects) -> Vec<String> {
     for workload in objects.workloads() {
         let sources =
             list(workload.spec(), "volumes").iter().flat_map(|volume| list(volume, "projected/sources"));
-        for secret in sources.filter_map(|source| source.get("secret")).map(|secret| text(secret, "name")) {
+        for secret in sources
+            .filter_map(|source| source.get("secret").filter(is_required))
+            .map(|secret| text(secret, "name"))
+        {
             if !EXTERNAL_SECRETS.iter().any(|end| secret.ends_with(end)) {
                 found.push(format!(
                     "{} mounts the Secret {secret:?}, which does not exist",
