@@ -36,7 +36,7 @@ pub(super) fn file_system(kind: FileSystem) -> Outcome {
         FileSystem::Xfs => ok("XFS, writable, with reflink"),
         FileSystem::Btrfs => warning(
             "btrfs: a power cut can bring back data that was zeroed or discarded, reads of intact data can fail, and writes \
-             can fail for lack of space without overcommitment; move the pool to XFS, as linux-server.md describes",
+             can fail for lack of space without overcommitment; move the pool to XFS, as docs/upgrade.md describes",
         ),
         FileSystem::Zfs | FileSystem::Ext4 | FileSystem::Other => ok("writable; the target is simulated"),
     }

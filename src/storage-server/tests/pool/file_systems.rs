@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::helpers::*;
 use super::*;
 
-const MANUAL: &str = include_str!("../../../../docs/linux-server.md");
+const MANUAL: &str = include_str!("../../../../docs/upgrade.md");
 
 #[test]
 #[ignore = "needs root or file system tools: tests/all runs it"]
@@ -67,7 +67,7 @@ fn the_commands_of_the_manual_move_a_btrfs_pool_to_xfs() {
     };
     let before = content(&pool);
 
-    let (_, section) = MANUAL.split_once("## From btrfs to XFS").unwrap();
+    let (_, section) = MANUAL.split_once("### A pool on btrfs").unwrap();
     let commands = section.split("```").nth(1).unwrap().strip_prefix("sh").unwrap();
     let commands =
         commands.replace("/srv/rds-csi", "pool").replace("/dev/vdc", "new.disk").replace("/mnt/", "");
