@@ -10,10 +10,14 @@ pub mod reason;
 pub mod status;
 pub mod version;
 
+use std::time::Duration;
+
 pub use channel::Channel;
 
 /// The most volumes in one `DescribeVolumes` request of a node.
 pub const MAX_DESCRIBED_VOLUMES: usize = 256;
+/// A leader describes its volumes every few seconds. After this long without that, the pool's owner counts as stopped.
+pub const OWNER_SILENCE: Duration = Duration::from_secs(30);
 /// The DNS name in every controller's certificate. Clients check it instead of the server's address.
 pub const SERVER_NAME: &str = "rds-csi";
 

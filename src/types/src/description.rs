@@ -1,14 +1,9 @@
 //! What a pool keeps about a volume that is in use, so that a new cluster can give it its claim again. No rule reads any of it.
 
-use std::time::Duration;
-
 use serde::{Deserialize, Serialize};
 
 use crate::parameters::VolumeParameters;
 use crate::trash::{FormerClaim, TrashDetails};
-
-/// A leader describes its volumes every few seconds. After this long without that, the pool's owner counts as stopped.
-pub const OWNER_SILENCE: Duration = Duration::from_secs(30);
 
 /// Of one description's JSON. Well above what the controllers send.
 pub const MAX_DESCRIPTION_BYTES: usize = 256 << 10;

@@ -21,7 +21,7 @@ mod trash;
 mod workloads;
 
 pub use access::{AccessMode, AccessType, AttachmentMode, FsType};
-pub use description::{MAX_DESCRIPTION_BYTES, OWNER_SILENCE, VolumeDescription};
+pub use description::{MAX_DESCRIPTION_BYTES, VolumeDescription};
 pub use free_text::{MAX_TEXT_CHARS, truncate};
 pub use host_key::HostKey;
 pub use host_secret::HostSecret;

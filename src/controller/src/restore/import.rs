@@ -8,10 +8,9 @@ use tasks::Instant;
 
 use backend::{BackendError, Disk, Inventory, StoredSnapshot};
 use futures::future::try_join_all;
+use proto::OWNER_SILENCE;
 use proto::operator::v1::{TakeInPart, TakeInReply, TakeInRow};
-use state_machine::{
-    ApplianceName, Command, NodeId, OWNER_SILENCE, Refusal, SnapshotId, State, VolumeId, truncate,
-};
+use state_machine::{ApplianceName, Command, NodeId, Refusal, SnapshotId, State, VolumeId, truncate};
 use tonic::{Code, Status};
 
 use super::import_plan::{Planned, Planner};

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
+use proto::OWNER_SILENCE;
 use proto::operator::v1::{PoolSurvey, SurveyPoolsReply, SurveyedExport, SurveyedVolume};
 use proto::status::Report;
-use types::OWNER_SILENCE;
 
 use super::order::Order;
 use super::{pod_of, some, status};
