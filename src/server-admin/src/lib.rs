@@ -146,17 +146,10 @@ enum MaintenanceStep {
 }
 
 impl Command {
-    /// Whether a person runs it for one pool, and not a unit or a login.
+    /// Whether a person may run it, for one pool.
     fn is_typed(&self) -> bool {
-        use Action::{Pair, Restore, Run, Serve, Stop};
-        !matches!(
-            self,
-            Self::Upgrade { .. }
-                | Self::Authorize(_)
-                | Self::Activate
-                | Self::Login
-                | Self::Configured(Run { .. } | Serve | Pair | Stop | Restore { unconfirmed: false })
-        )
+        let is_of_program = matches!(self, Self::Activate | Self::Login | Self::Configured(Action::Run { .. } | Action::Serve | Action::Pair));
+        !is_of_program && !matches!(self, Self::Upgrade { .. })
     }
 }
 

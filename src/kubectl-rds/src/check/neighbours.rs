@@ -17,7 +17,7 @@ partial! {
     "camelCase";
 
     struct ScheduleSpec { template: BackupSpec }
-    struct BackupSpec { snapshot_move_data: Option<bool>, snapshot_volumes: Option<bool>, default_volumes_to_fs_backup: bool }
+    struct BackupSpec { snapshot_move_data: Option<bool>, snapshot_volumes: Option<bool>, default_volumes_to_fs_backup: Option<bool> }
     struct SnapshotClass { metadata: Metadata, driver: String, parameters: SnapshotParameters }
     struct SnapshotParameters { reserved_percent: Option<String> }
     struct ProfileStatus { provisioner: String, claim_property_sets: Vec<Unread> }
@@ -65,16 +65,17 @@ impl Neighbours {
                 && class.parameters.reserved_percent.as_ref().is_some_and(|percent| percent != "100")
         };
         let class = &self.snapshot_classes.iter().find(is_expendable)?.metadata.name;
-        let moves_by_default = |namespace: &str| {
+        let has_flag = |namespace: &str, name: &str| {
             let pods = self.servers().filter(|(own, _)| *own == namespace);
             let mut flags = pods.flat_map(|(_, pod)| &pod.containers).flat_map(|one| &one.args);
-            flags.any(|flag| flag.trim_end_matches("=true") == "--default-snapshot-move-data")
+            flags.any(|flag| flag.trim_end_matches("=true") == name)
         };
         let keeps_snapshots = |schedule: &&Object<ScheduleSpec>| {
             let backup = &schedule.spec.template;
+            let is_on = |own: Option<bool>, flag| own.unwrap_or_else(|| has_flag(schedule.namespace(), flag));
             backup.snapshot_volumes != Some(false)
-                && !backup.default_volumes_to_fs_backup
-                && !backup.snapshot_move_data.unwrap_or_else(|| moves_by_default(schedule.namespace()))
+                && !is_on(backup.default_volumes_to_fs_backup, "--default-volumes-to-fs-backup")
+                && !is_on(backup.snapshot_move_data, "--default-snapshot-move-data")
         };
         let schedule = self.schedules.iter().find(keeps_snapshots)?.name();
         Some(Warning.with(
@@ -101,7 +102,7 @@ impl Neighbours {
         (!names.is_empty()).then(|| {
             Warning.with(
                 format!("CDI knows no access modes for {}, so DataVolumes and VMs' TPM and EFI state cannot use that class", names.join(", ")),
-                "If VMs need such a class, define it in the value `classes`, and run Helm's upgrade.",
+                "If VMs need such a class, delete it, which affects no volume. Then define it in the value `classes`, and run Helm's upgrade.",
             )
         })
     }
@@ -142,7 +143,7 @@ mod tests {
             (|all| _ = without_default(all), "nightly keeps snapshots"),
             (|all| without_default(all).snapshot_move_data = Some(true), ""),
             (|all| without_default(all).snapshot_volumes = Some(false), ""),
-            (|all| without_default(all).default_volumes_to_fs_backup = true, ""),
+            (|all| without_default(all).default_volumes_to_fs_backup = Some(true), ""),
             (
                 |all| (_, all.snapshot_classes[0].parameters.reserved_percent) = (without_default(all), None),
                 "",

@@ -12,7 +12,7 @@ use super::import::{self, Import, is_released};
 use super::order::{self, Order};
 use super::{Consent, REPEAT, UNCHANGED, is_upgrading, some};
 use crate::kubectl::Kubectl;
-use crate::objects::Node;
+use crate::objects::{Node, PersistentVolume, Pod};
 
 const COMMAND: &str = "recover-ledger";
 
@@ -119,6 +119,9 @@ fn check_loss(facts: &Facts, options: &Options) -> Result<()> {
 fn check_rest(kubectl: &Kubectl, facts: &Facts, options: &Options) -> Result<()> {
     check_pools(facts, options)?;
     facts.check_orphans_stay(kubectl, |_| true)?;
+    if !options.leave.volumes.is_empty() {
+        check_left_are_unused(facts, options, &kubectl.list(&["pods", "--all-namespaces"], |_| true)?)?;
+    }
     if options.node_is_off.is_empty() {
         return Ok(());
     }
@@ -130,6 +133,20 @@ fn check_rest(kubectl: &Kubectl, facts: &Facts, options: &Options) -> Result<()>
         "--node-is-off: {} is ready, so it is not off",
         some(running.iter().map(Node::name))
     );
+    Ok(())
+}
+
+/// The ledger would report such a volume as detached while its node writes. It goes by the pods, as no detachment ends without a ledger.
+fn check_left_are_unused(facts: &Facts, options: &Options, pods: &[Pod]) -> Result<()> {
+    let may_write = |pod: &&Pod| {
+        !pod.is_being_deleted() && !pod.spec.node_name.is_empty() && !options.node_is_off.contains(&pod.spec.node_name)
+    };
+    for (_, volume) in facts.volumes().filter(|(_, volume)| options.leave.names(&volume.id)) {
+        let Some((namespace, claim)) = facts.objects.get(&volume.id).map(PersistentVolume::claim) else { continue };
+        let users = pods.iter().filter(may_write).filter(|pod| pod.namespace() == namespace && pod.uses(claim));
+        let users = Vec::from_iter(users.map(Pod::name));
+        ensure!(users.is_empty(), "--leave: {} is in use; first stop {} in namespace {namespace}", volume.id, some(users));
+    }
     Ok(())
 }
 
@@ -151,16 +168,6 @@ fn check_pools(facts: &Facts, options: &Options) -> Result<()> {
         );
     }
     let leave = &options.leave;
-    // The ledger would not know the node, and so report the volume as detached while that node writes.
-    for (id, object) in facts.objects.iter().filter(|(id, _)| leave.names(id)) {
-        let is_stored = facts.volumes().any(|(_, volume)| volume.id == *id);
-        let its =
-            facts.attachments.iter().filter(|one| one.spec.source.persistent_volume_name == object.name());
-        let nodes =
-            its.filter(|one| one.status.attached && !one.is_being_deleted()).map(|one| &one.spec.node_name);
-        let nodes = Vec::from_iter(nodes.filter(|node| is_stored && !options.node_is_off.contains(node)));
-        ensure!(nodes.is_empty(), "--leave: {id} is in use on {}; first stop its pods", some(nodes));
-    }
     for pool in facts.pools.iter().filter(|_| !leave.unclaimed) {
         let unclaimed = pool
             .volumes
@@ -311,13 +318,17 @@ mod tests {
     #[test]
     fn a_volume_in_use_is_not_left_out() {
         let mut facts = lost();
-        facts.objects = typed!({"a": {"metadata": {"name": "pv-a"}}, "b": {}});
-        facts.attachments = typed!([{"spec": {"nodeName": "node-a", "source": {"persistentVolumeName": "pv-a"}}, "status": {"attached": true}}]);
-        assert!(refusal(&facts, "--leave a").contains("in use on node-a"));
-        assert_eq!(refusal(&facts, "--leave b") + &refusal(&facts, "--leave a --node-is-off node-a"), "");
-        // No detachment completes without a ledger.
-        facts.attachments[0].metadata.deletion_timestamp = Some(String::new());
-        assert_eq!(refusal(&facts, "--leave a"), "");
+        facts.objects = typed!({"a": {"spec": {"claimRef": {"namespace": "shop", "name": "data"}}}, "b": {}});
+        let mut pods: Vec<Pod> = typed!([{"metadata": {"namespace": "shop", "name": "web"},
+            "spec": {"nodeName": "node-a", "volumes": [{"persistentVolumeClaim": {"claimName": "data"}}]}}]);
+        let is_refused = |flags: &str, pods: &[Pod]| {
+            let Line { options } = Line::parse_from(["x"].into_iter().chain(flags.split_whitespace()));
+            check_left_are_unused(&facts, &options, pods).is_err_and(|error| error.to_string().contains("first stop web"))
+        };
+        assert!(is_refused("--leave a", &pods));
+        assert!(!is_refused("--leave b", &pods) && !is_refused("--leave a --node-is-off node-a", &pods));
+        pods[0].metadata.deletion_timestamp = Some(String::new());
+        assert!(!is_refused("--leave a", &pods));
     }
 
     #[test]

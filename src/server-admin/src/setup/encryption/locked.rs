@@ -47,7 +47,10 @@ pub(crate) fn finding(instance: &Instance) -> Option<Finding> {
         None if !clone.is_empty() => (
             Verdict::Warning,
             format!(
-                "/dev/{clone} has the UUID of the pool's disk, so a boot could unlock that copy; take it out of the machine"
+                "/dev/{clone} has the same UUID as the disk that is unlocked, so a boot can unlock either. Find out which of the two \
+                 has the newest data, as the last boot may have taken the copy, and take the other one out; \
+                 `lsblk --inverse {}` names the unlocked disk",
+                instance.mapped_disk().display()
             ),
         ),
         None if entry.has_tpm => (Verdict::Ok, "LUKS, set to be unlocked by the TPM".to_owned()),
