@@ -74,11 +74,11 @@ pub(super) async fn under_writer(
     let took = reboot(cluster, machine).await?;
     let ratio = took.up.div_duration_f64(idle.up);
     cluster.print(&format!("under a writer, it takes {took:.1?}, which is {ratio:.2} times as long"));
-    // The bit `needs_recovery` in ext4's superblock. The block volume has zeros there.
-    let journals =
-        "for file in /srv/rds-csi/volumes/*.img; do echo $(($(od -An -j1120 -N1 -tu1 $file) & 4)); done";
-    let open = server.sh(journals).await?;
-    ensure!(open == "0\n0\n", "a journal was not closed: {open}");
+    // The bit `needs_recovery` in ext4's superblock.
+    let volume = cluster.in_namespace(&["get", "pvc", "files", "--output=jsonpath={.spec.volumeName}"])?;
+    let features = server.sh(&format!("od -An -j1120 -N1 -tu1 /srv/rds-csi/volumes/{volume}.img")).await?;
+    let features: u8 = features.trim().parse()?;
+    ensure!(features != 0 && features & 4 == 0, "the journal was not closed: {features}");
     ensure!(ratio <= LONGEST_RATIO && took.off <= LONGEST_SHUTDOWN, "the reboot took too long");
 
     cluster.in_namespace(&["delete", "pod", "writer", WAIT])?;
