@@ -6,6 +6,10 @@ use types::{ClusterId, PoolId};
 
 use crate::error::BackendError;
 
+/// What to do about a pool of another cluster, if that cluster is gone.
+pub const AFTER_A_LOSS: &str = "After the loss of the ledger, run `kubectl rds recover-ledger`, and in a new cluster `kubectl rds \
+    recover-cluster`. `rds-csi ctl rebuild` takes a pool without volumes over";
+
 /// What a pool stores about itself. A pool of 0.2.0 has neither ID until a cluster claims it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolIdentity {
@@ -57,7 +61,7 @@ impl PoolIdentity {
                 let asker = cluster.map_or("this cluster".to_owned(), |id| format!("this cluster, {id}"));
                 Err(BackendError::foreign(format!(
                     "{found} belongs to cluster {owner}, not to {asker}, so nothing is changed there; check the server's \
-                     address, or, if that cluster is gone, take the pool over with `rds-csi ctl restore` or `rds-csi ctl rebuild`"
+                     address. {AFTER_A_LOSS}"
                 )))
             }
             _ => Ok(()),

@@ -21,7 +21,7 @@ pub use capacity::{Capacity, NEARLY_FULL_PERCENT, RESERVE_PERCENT};
 pub use error::BackendError;
 pub use exports::{ExportSpec, ExportStatus, Host, HostLogin, IssuedKey, KeyChange};
 pub use fence::{FenceIssuer, FenceNumber, MAX_TERM};
-pub use identity::{Claim, Claimant, PoolIdentity};
+pub use identity::{AFTER_A_LOSS, Claim, Claimant, PoolIdentity};
 pub use inventory::{ExportId, ExportReport, Inventory};
 pub use remedy::{POOL_USER_PREFIX, Remedy, Site};
 pub use snapshots::{SnapshotSpec, StoredSnapshot};

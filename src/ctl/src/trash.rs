@@ -107,8 +107,9 @@ pub(super) fn render(reply: &ListTrashReply, selection: &Selection) -> String {
         .without_trash
         .iter()
         .map(|name| format!("Pool {name} has no trash: RouterOS keeps only the volumes of classes with trashSeconds, and a server before 0.4.0 none.\n"));
-    table.render_or(&selection.nothing("deleted volume"))
-        + String::from_iter(removals.chain(unknown).chain(none)).as_str()
+    let nothing = selection.nothing("deleted volume")
+        + " A claim is listed once Kubernetes has detached and deleted its volume.";
+    table.render_or(&nothing) + String::from_iter(removals.chain(unknown).chain(none)).as_str()
 }
 
 pub(super) fn time(unix_ms: u64) -> String {

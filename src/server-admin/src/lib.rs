@@ -148,7 +148,12 @@ enum MaintenanceStep {
 impl Command {
     /// Whether a person may run it, for one pool.
     fn is_typed(&self) -> bool {
-        let is_of_program = matches!(self, Self::Activate | Self::Login | Self::Configured(Action::Run { .. } | Action::Serve | Action::Pair));
+        let is_of_program = matches!(
+            self,
+            Self::Activate
+                | Self::Login
+                | Self::Configured(Action::Run { .. } | Action::Serve | Action::Pair)
+        );
         !is_of_program && !matches!(self, Self::Upgrade { .. })
     }
 }

@@ -26,8 +26,8 @@ impl ControllerService {
                 tasks::timeout_at(deadline, has(appliance.backend(), &subject)).await.unwrap_or_else(late);
             if found.map_err(|error| appliance.status_of(error))? {
                 return Err(Status::unavailable(appliance.about(format!(
-                    "the pool has {subject}, but the ledger is empty; import it with `rds-csi ctl restore`, `rebuild` or \
-                     `adopt` (docs/recover.md)"
+                    "the pool has {subject}, but the ledger is empty; run `kubectl rds recover-ledger`, or for the Go driver's \
+                     volumes `kubectl rds adopt` (docs/recover.md)"
                 ))));
             }
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use backend::{Backend, BackendError, Claim, Claimant, PoolIdentity};
+use backend::{AFTER_A_LOSS, Backend, BackendError, Claim, Claimant, PoolIdentity};
 use replica::Replica;
 use state_machine::{ApplianceName, ClusterId, POOL_VERSION, PoolId, State, VolumeId, VolumePhase};
 
@@ -151,8 +151,7 @@ fn check_volumes(
         ))),
         (None, Some(volume)) if ledger.last_record() == 0 => Err(BackendError::foreign(format!(
             "the pool has volumes of another cluster, such as {volume}, and this cluster, {cluster}, never had one, \
-             so nothing is changed there; check the server's address, or, if that cluster is gone, take the pool over with \
-             `rds-csi ctl restore` or `rds-csi ctl rebuild`"
+             so nothing is changed there; check the server's address. {AFTER_A_LOSS}"
         ))),
         (None, Some(volume)) if ledger.appliances().nth(1).is_some() => Err(BackendError::foreign(format!(
             "the pool has no owner, and volumes of another cluster, such as {volume}, so nothing is changed \

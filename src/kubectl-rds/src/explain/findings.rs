@@ -442,10 +442,12 @@ impl Facts {
                 &one.status.detach_error.message,
             )
             .or_else(|| {
+                // The attacher also repeats the request for a volume that is attached, as while the ledger is lost.
                 reported_by_kubernetes(
                     &format!("The volume is not attached to {node}"),
                     &one.status.attach_error.message,
                 )
+                .filter(|_| !one.status.attached)
             })
         });
         let mut pending = self.pods.iter().filter(|pod| pod.status.phase == "Pending");

@@ -172,6 +172,13 @@ fn each_side_of_a_pair_is_shown_and_its_problem_once() {
 }
 
 #[test]
+fn an_old_error_of_a_volume_that_is_attached_is_no_cause() {
+    let mut facts = on_pair(&examples::resynchronizing());
+    facts.volume_attachments[0].status = typed!({"attached": true, "attachError": {"message": "refused"}});
+    assert!(!text(&facts).contains("not attached to"));
+}
+
+#[test]
 fn a_missing_copy_hides_no_other_cause_and_concerns_no_other_appliance() {
     let mut facts = on_pair(&examples::resynchronizing());
     facts.volume_attachments[0].status = typed!({"attachError": {"message": "refused"}});

@@ -6,7 +6,7 @@ use clap::Args;
 use super::facts::{Facts, Leave};
 use super::import::{self, Import};
 use super::ledger::{first_step, has_ended};
-use super::order::{self, Order};
+use super::order::Order;
 use super::{Consent, REPEAT, UNCHANGED, some};
 use crate::kubectl::Kubectl;
 use crate::say;
@@ -28,7 +28,7 @@ pub(crate) struct Options {
 pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     let mut facts = Facts::gather(kubectl, &[]).context(UNCHANGED)?;
     if facts.order.is_none() && has_ended(&facts, COMMAND) {
-        return import::report(&order::end(kubectl, &facts.namespace)?);
+        return import::end(kubectl, &facts.namespace);
     }
     let begun = facts.order.clone().filter(|order| order.is_of(COMMAND));
     let mut steps = vec![first_step(&facts, begun.as_ref())];
@@ -52,6 +52,7 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
 fn recover(kubectl: &Kubectl, facts: &mut Facts, order: Order, options: &Options) -> Result<()> {
     facts.status = order.await_new_ledger(kubectl, &facts.namespace)?;
     facts.order = Order::find(kubectl, &facts.namespace)?;
+    facts.await_pools(kubectl)?;
     facts.look_at_volumes(kubectl)?;
     let claims = examine(kubectl, facts, options)?;
     claims.create(kubectl)?;
@@ -60,7 +61,7 @@ fn recover(kubectl: &Kubectl, facts: &mut Facts, order: Order, options: &Options
     claims.await_binding(kubectl)?;
     import.finish(&rows)?;
     say(
-        "Now apply the manifests of the VMs and the other workloads. `kubectl rds orphans` lists the snapshots, which have no objects.",
+        "Now apply the manifests of the VMs and the other workloads. Snapshots have got no objects; `kubectl rds orphans` lists any.",
     )
 }
 

@@ -60,8 +60,8 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     if !options.consent.ask(kubectl, &steps)? {
         return Ok(());
     }
-    found.carry_out(kubectl, options).context(REPEAT)?;
-    if !found.has_quorum {
+    let is_voter = found.carry_out(kubectl, options).context(REPEAT)?;
+    if !is_voter {
         return say(&format!(
             "{name} runs, but the others are no quorum. If another one is lost too, go on with `kubectl rds recover-ledger`."
         ));
@@ -126,7 +126,7 @@ fn examine(kubectl: &Kubectl, options: &Options) -> Result<Move> {
         let node_name = node.name();
         ensure!(
             !node.is_ready(),
-            "{node_name}, the node of {name}, is ready; `kubectl -n {namespace} describe pod {name}` says why the controller is not"
+            "{node_name}, the node of {name}, is ready. Kubernetes needs a minute to notice a node's death; otherwise `kubectl -n {namespace} describe pod {name}` says why the controller does not answer"
         );
         ensure!(
             options.node_is_gone,
@@ -212,7 +212,8 @@ fn disk_like(mut former: Value, pod: &str, node: &Node) -> Result<Value> {
 }
 
 impl Move {
-    fn carry_out(&self, kubectl: &Kubectl, options: &Options) -> Result<()> {
+    /// Returns whether the controller is a voter again.
+    fn carry_out(&self, kubectl: &Kubectl, options: &Options) -> Result<bool> {
         let delete = ["delete", "--namespace", &self.namespace, "--wait=false", "--ignore-not-found"];
         if let Some(disk) = &self.new_disk {
             kubectl.create(std::slice::from_ref(disk), &[FIELD_MANAGER])?;
@@ -228,20 +229,23 @@ impl Move {
         if let Some(pod) = &self.pod {
             kubectl.run(&[&delete[..], &["pod", pod.name(), "--force", "--grace-period=0"]].concat())?;
         }
-        say(&format!("Waiting for {}.", options.pod))?;
-        eventually(&options.pod, || self.expect_back(&status(kubectl)?, &options.pod)).with_context(|| {
-            format!("`kubectl -n {} describe pod {}` may say more", self.namespace, options.pod)
-        })
+        let (pod, namespace) = (&options.pod, &self.namespace);
+        say(&format!(
+            "Waiting for {pod}. If that takes minutes, `kubectl -n {namespace} describe pod {pod}` may say why."
+        ))?;
+        eventually(pod, || self.expect_back(&status(kubectl)?, pod))
     }
 
-    fn expect_back(&self, report: &Report, name: &str) -> Result<()> {
+    fn expect_back(&self, report: &Report, name: &str) -> Result<bool> {
         let id =
             report.answers.iter().find(|answer| pod_of(answer) == name).and_then(|answer| answer.replica_id);
         let id = id.context("it does not answer")?;
         let mut members = report.reply.replicas.iter().filter(|member| member.name == name).peekable();
         let is_voter = members.peek().is_some()
             && members.all(|member| member.id == id && member.voter && member.lag.is_some());
-        ensure!(is_voter || !self.has_quorum, "it is no voter yet");
-        Ok(())
+        // The others may have been silent at first, as when the lost node had the cluster's DNS server.
+        let has_quorum = self.has_quorum || report.reply.leader_id.is_some();
+        ensure!(is_voter || !has_quorum, "it is no voter yet");
+        Ok(is_voter)
     }
 }

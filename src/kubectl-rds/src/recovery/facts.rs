@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
@@ -12,7 +12,7 @@ use proto::status::Report;
 
 use super::order::Order;
 use super::{pod_of, some, status};
-use crate::kubectl::Kubectl;
+use crate::kubectl::{Kubectl, wait};
 use crate::objects::{PersistentVolume, Pod, VolumeAttachment};
 use crate::{DRIVER, say};
 
@@ -83,6 +83,11 @@ impl Facts {
             }
         }
         Ok(facts)
+    }
+
+    /// Controllers that have just started log in all at once, which can take a busy server longer than one attempt.
+    pub(super) fn await_pools(&self, kubectl: &Kubectl) -> Result<()> {
+        wait(Instant::now() + SURVEY_LIMIT, || Ok(survey(kubectl, &self.status).is_ok())).map(drop)
     }
 
     /// Fails unless each pool answers.
@@ -204,7 +209,7 @@ fn survey(kubectl: &Kubectl, status: &Report) -> Result<Vec<PoolSurvey>> {
         let of_pair =
             if servers.len() > 1 { ". If the pair has no primary, see `kubectl rds pair`" } else { "" };
         bail!(
-            "pool {name} does not answer: {problem}. Start its server, or remove a pool that is lost for good from the values, and delete the controllers' pods{of_pair}"
+            "pool {name} does not answer: {problem}. Start its server, and try again. If the pool is lost for good, remove it from the values, and delete the controllers' pods{of_pair}"
         );
     }
     Ok(reply.pools)

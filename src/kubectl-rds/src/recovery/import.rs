@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use proto::operator::v1::{RestoreReply, TakeInReply, TakeInRow};
-use proto::status::Report;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -18,6 +17,8 @@ use crate::{DRIVER, json, say};
 const IMPORT_LIMIT: Duration = Duration::from_secs(3_600);
 /// A node plugin tries the controllers again within seconds.
 const NODES_PATIENCE: Duration = Duration::from_secs(90);
+/// The leader has the findings from before the import until it compares the pools with the ledger again.
+const FINDINGS_PATIENCE: Duration = Duration::from_secs(60);
 
 pub(super) struct Import<'a> {
     pub(super) kubectl: &'a Kubectl,
@@ -126,14 +127,17 @@ impl Import<'_> {
         };
         let line = |row: &&TakeInRow| format!("{}: {}", row.volume_id, row.reasons.join("; "));
         let (left, open): (Vec<_>, Vec<_>) = refused.into_iter().partition(|row| is_left(row));
+        let is_about_node = open.iter().flat_map(|row| &row.reasons).any(|why| why.contains("node "));
+        let of_nodes =
+            if is_about_node { ". For a node that is gone, `recover-ledger` has --node-is-off" } else { "" };
         ensure!(
             open.is_empty(),
-            "these volumes are refused, so Kubernetes' requests are still held back. Correct each, or name it with --leave\n{}",
+            "these volumes are refused, so Kubernetes' requests are still held back. Correct each, or name it with --leave{of_nodes}\n{}",
             Vec::from_iter(open.iter().map(line)).join("\n")
         );
         left.iter().try_for_each(|row| say(&format!("Left out: {}", line(row))))?;
         self.adopt_pairs()?;
-        report(&order::end(self.kubectl, &self.facts.namespace)?)
+        end(self.kubectl, &self.facts.namespace)
     }
 }
 
@@ -142,13 +146,19 @@ pub(super) fn is_released(object: &PersistentVolume) -> bool {
     ["Released", "Failed"].contains(&object.status.phase.as_str())
 }
 
-/// The last line of a command. It fails while the cluster has an error.
-pub(super) fn report(status: &Report) -> Result<()> {
-    let (volumes, attachments) = (status.reply.volumes, status.reply.attachments);
+/// Ends the order, and prints the last line of a command. It fails while the cluster has an error.
+pub(super) fn end(kubectl: &Kubectl, namespace: &str) -> Result<()> {
+    let reply = order::end(kubectl, namespace)?.reply;
+    let (volumes, attachments) = (reply.volumes, reply.attachments);
     say(&format!(
         "The controllers answer Kubernetes again. Volumes: {volumes}, attachments: {attachments}."
     ))?;
-    let errors = Vec::from_iter(status.problems.iter().filter(|one| one.is_error()).map(|one| one.line()));
+    let mut errors = Vec::new();
+    kubectl::wait(Instant::now() + FINDINGS_PATIENCE, || {
+        errors =
+            status(kubectl)?.problems.iter().filter(|one| one.is_error()).map(|one| one.line()).collect();
+        Ok(errors.is_empty())
+    })?;
     ensure!(errors.is_empty(), "`kubectl rds status` still has errors\n{}", errors.join("\n"));
     Ok(())
 }

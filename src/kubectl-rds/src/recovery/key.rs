@@ -62,8 +62,8 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
         .context("no server and no controller was changed")?;
     rotate(kubectl, &answers, &pools, &public, options).context(REPEAT)?;
     say(&format!(
-        "Only {file} is accepted now; each server keeps the former list as authorized_keys.replaced. Keep {file}, and put it \
-         into your values or your Secret: a new cluster would otherwise try the former key."
+        "Only {file} is accepted now; each server keeps the former list as authorized_keys.replaced. Keep {file} and {file}.pub \
+         in place of the former key's files, and put {file} into your values or your Secret: a new server or cluster would otherwise get the former key."
     ))
 }
 

@@ -39,7 +39,7 @@ pub(crate) struct Options {
 pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     let mut facts = Facts::gather(kubectl, &options.damaged).context(UNCHANGED)?;
     if facts.order.is_none() && !options.outdated && has_ended(&facts, COMMAND) {
-        return import::report(&order::end(kubectl, &facts.namespace)?);
+        return import::end(kubectl, &facts.namespace);
     }
     let begun = facts
         .order
@@ -73,6 +73,7 @@ fn recover(kubectl: &Kubectl, facts: &mut Facts, order: Order, options: &Options
     facts.status = order.await_new_ledger(kubectl, &facts.namespace)?;
     facts.order = Order::find(kubectl, &facts.namespace)?;
     // Again, or for the first time if no controller could be asked. No pool is changed before this.
+    facts.await_pools(kubectl)?;
     facts.look_at_volumes(kubectl)?;
     check_rest(kubectl, facts, options)?;
     let unattached = Vec::from_iter(facts.pools.iter().flat_map(|pool| facts.unattached(pool)));
@@ -88,7 +89,7 @@ fn recover(kubectl: &Kubectl, facts: &mut Facts, order: Order, options: &Options
     if !backup_pool.is_empty() {
         import.restore(&backup_pool)?;
     }
-    import.finish(&import.rebuild()?).context("for a node that is gone, add --node-is-off")
+    import.finish(&import.rebuild()?)
 }
 
 fn check_loss(facts: &Facts, options: &Options) -> Result<()> {
@@ -139,13 +140,23 @@ fn check_rest(kubectl: &Kubectl, facts: &Facts, options: &Options) -> Result<()>
 /// The ledger would report such a volume as detached while its node writes. It goes by the pods, as no detachment ends without a ledger.
 fn check_left_are_unused(facts: &Facts, options: &Options, pods: &[Pod]) -> Result<()> {
     let may_write = |pod: &&Pod| {
-        !pod.is_being_deleted() && !pod.spec.node_name.is_empty() && !options.node_is_off.contains(&pod.spec.node_name)
+        !pod.is_being_deleted()
+            && !pod.spec.node_name.is_empty()
+            && !options.node_is_off.contains(&pod.spec.node_name)
     };
     for (_, volume) in facts.volumes().filter(|(_, volume)| options.leave.names(&volume.id)) {
-        let Some((namespace, claim)) = facts.objects.get(&volume.id).map(PersistentVolume::claim) else { continue };
-        let users = pods.iter().filter(may_write).filter(|pod| pod.namespace() == namespace && pod.uses(claim));
+        let Some((namespace, claim)) = facts.objects.get(&volume.id).map(PersistentVolume::claim) else {
+            continue;
+        };
+        let users =
+            pods.iter().filter(may_write).filter(|pod| pod.namespace() == namespace && pod.uses(claim));
         let users = Vec::from_iter(users.map(Pod::name));
-        ensure!(users.is_empty(), "--leave: {} is in use; first stop {} in namespace {namespace}", volume.id, some(users));
+        ensure!(
+            users.is_empty(),
+            "--leave: {} is in use; first stop {} in namespace {namespace}",
+            volume.id,
+            some(users)
+        );
     }
     Ok(())
 }
@@ -323,7 +334,8 @@ mod tests {
             "spec": {"nodeName": "node-a", "volumes": [{"persistentVolumeClaim": {"claimName": "data"}}]}}]);
         let is_refused = |flags: &str, pods: &[Pod]| {
             let Line { options } = Line::parse_from(["x"].into_iter().chain(flags.split_whitespace()));
-            check_left_are_unused(&facts, &options, pods).is_err_and(|error| error.to_string().contains("first stop web"))
+            check_left_are_unused(&facts, &options, pods)
+                .is_err_and(|error| error.to_string().contains("first stop web"))
         };
         assert!(is_refused("--leave a", &pods));
         assert!(!is_refused("--leave b", &pods) && !is_refused("--leave a --node-is-off node-a", &pods));

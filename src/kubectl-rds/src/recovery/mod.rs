@@ -43,9 +43,9 @@ impl Consent {
     /// Shows the plan, and returns whether it is to be carried out.
     fn ask(&self, kubectl: &Kubectl, steps: &[String]) -> Result<bool> {
         // The same command fits each cluster, and kubectl's context may be another than the operator thinks.
-        let format = "--output=jsonpath={.current-context} at {.clusters[0].cluster.server}";
+        let format = "--output=jsonpath={.clusters[0].cluster.server} (context {.current-context})";
         let cluster = kubectl.run(&["config", "view", "--minify", format]).unwrap_or_default();
-        say(&format!("The plan for the context {}:", cluster.trim()))?;
+        say(&format!("The plan for the cluster at {}:", cluster.trim()))?;
         (1..).zip(steps).try_for_each(|(number, step)| say(&format!("{number:3}. {step}")))?;
         if self.dry_run {
             say("Dry run: nothing was changed.")?;

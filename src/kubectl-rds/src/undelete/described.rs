@@ -176,7 +176,15 @@ impl Claims {
         {
             cdi::remove_second_claim(kubectl, claim)?;
         }
-        say(&format!("All claims are bound to their volumes: {}.", self.steps.len()))
+        say(&format!("Claims that are bound to their volumes: {}.", self.steps.len()))?;
+        let Some((example, _)) = self.released.first() else { return Ok(()) };
+        say(&format!(
+            "Claims that had been deleted, and are not back: {}. Their manifests would get empty volumes. To give the next claim {example} \
+             its former data, first run this; other claims work alike:\n  \
+             kubectl patch pv {} --patch '{{\"spec\": {{\"claimRef\": {{\"uid\": null}}}}}}'",
+            self.released.len(),
+            example.id()
+        ))
     }
 }
 

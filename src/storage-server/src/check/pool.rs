@@ -233,6 +233,13 @@ fn volumes(pool: &Pool) -> Outcome {
         Vec::from_iter(volumes.iter().filter_map(|(_, entry)| entry.recorded.as_ref()?.problem.clone()));
     let unexported =
         volumes.iter().filter(|(_, entry)| entry.exports.iter().any(|(_, is_offered)| !is_offered)).count();
+    if unexported > 0 && !pool.is_current()? {
+        let waiting = format!(
+            "{unexported} are exported once the leader has logged in and compared them with its ledger, as the system is new or the \
+             pool may be an older copy"
+        );
+        return list(&problems).map_or_else(|| warning(waiting), failed);
+    }
     if unexported > 0 {
         let restore = pool.config.command(Remedy::Restore);
         problems.insert(0, format!("{unexported} are attached but not exported; run {restore}"));

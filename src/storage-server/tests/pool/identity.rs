@@ -128,6 +128,7 @@ fn a_pool_on_a_new_machine_waits_for_a_leader_or_an_operator_and_stays_stopped()
     forget();
     let pool = machine.reboot();
     assert!(pool.restore().unwrap().is_held_back);
+    assert_found(&machine, "volumes", Verdict::Warning, "once the leader has logged in");
     assert_eq!(make_for(&pool, &ours, 100, &confirm), Ok(true));
     assert!(OLD.subsystem(&machine).exists());
 
