@@ -59,6 +59,7 @@ pub(crate) async fn run(cluster: &mut Cluster) -> Result<()> {
         ensure!(cluster.shell("ls nvmet/subsystems")? == exports, "the writer's export has changed");
         lose_cluster(cluster, is_killed).await?;
     }
+    rebind_retained(cluster).await?;
     cluster.stop_pod(WRITER).await?;
     name_third_node(cluster, NODES[2])?;
     cluster.shell("rm bin/kubectl bin/ssh; kubectl -n rds-csi delete secret rds-csi-rotated-keys")?;
@@ -145,7 +146,7 @@ fn attempt(cluster: &Cluster, line: &str, is_killed: bool) -> Result<Option<Stri
     let script = format!(
         "touch interrupted; {variable} kubectl-rds {line} --yes 2>&1 </dev/null || echo \"status $?\""
     );
-    let printed = cluster.shell(&script)?;
+    let printed = cluster.shell(&format!("{{ {script}; }} | tee --append printed"))?;
     if printed.ends_with("status 137\n") {
         let step = cluster.shell("tail -1 interrupted")?;
         cluster.print(&format!("killed after: {}", step.trim()));
@@ -302,6 +303,14 @@ async fn lose_cluster(cluster: &Cluster, is_killed: bool) -> Result<()> {
     cluster.execute("reader", "rm /data/numbers")?;
     cluster.stop_pod("reader").await?;
     start_writer(cluster)
+}
+
+/// With the command that `recover-cluster` has printed.
+async fn rebind_retained(cluster: &Cluster) -> Result<()> {
+    let patched = cluster.shell("grep '^  kubectl patch pv ' printed | tail -1 | sh")?;
+    let volume = cluster.claim(&objects::disk("retained")).await?;
+    ensure!(patched.contains(&volume), "the claim has got {volume} after `{patched}`");
+    Ok(())
 }
 
 fn objects_of_volumes(cluster: &Cluster) -> Result<String> {
