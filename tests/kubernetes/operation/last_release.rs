@@ -94,7 +94,7 @@ async fn fill_pool(cluster: &Cluster, name: &str) -> Result<()> {
     let volume = cluster.claim(&objects::claim(name, "rds-xfs", "ReadWriteOnce", "Filesystem")).await?;
     // The trash keeps only a volume that was attached.
     cluster.start_pod(&objects::pod(name, NODES[1], &[(name, "/data")]))?;
-    cluster.stop_pod(name).await?;
+    cluster.in_namespace(&["delete", "pod", name, WAIT])?;
     cluster.in_namespace(&["delete", "pvc", name, WAIT])?;
     cluster.kubectl(&["wait", "--for=delete", "pv", &volume, WAIT]).map(drop)
 }
