@@ -6,13 +6,14 @@
 
 results=tests/results
 
-# Prints the files as they are on disk, committed or not: MODE HASH STAGE, a tab, and the name. The pages' commands count as one more.
+# Prints the files as they are on disk, committed or not: MODE HASH STAGE, a tab, and the name. The pages' commands count as one more;
+# a `text` block is an output, which no test reads.
 list_files() (
     scratch=$(mktemp --directory)
     trap 'rm -rf "$scratch"' EXIT
     export GIT_INDEX_FILE=$scratch/index GIT_OBJECT_DIRECTORY=$scratch
     git add --all && git -c core.quotePath=false ls-files --stage || exit
-    commands=$(awk '/^ *```/ { in_block = !in_block } in_block' README.md docs/*.md | sha256sum)
+    commands=$(awk '/^ *```/ { in_block = !in_block; is_output = /```text/ } in_block && !is_output' README.md docs/*.md | sha256sum)
     printf '%s\tcommands-of-pages\n' "$commands"
 )
 

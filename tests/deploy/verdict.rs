@@ -83,6 +83,7 @@ fn a_pass_holds_until_the_code_or_the_tests_of_its_area_change() {
     let commands = r". tests/verdict.sh; list_files | inputs_of setup";
     let before = shell(&work, commands);
     assert_eq!(shell(&work, &format!("echo text >>docs/pair.md; {commands}")), before);
+    assert_eq!(shell(&work, &format!(r"printf '```text\nok\n```\n' >>docs/pair.md; {commands}")), before);
     assert_ne!(shell(&work, &format!("sed -i s/switch-over$/x/ docs/pair.md; {commands}")), before);
 }
 

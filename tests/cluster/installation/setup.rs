@@ -241,6 +241,14 @@ fn the_check_shows_fingerprints_and_names_mistakes_in_keys_and_settings() -> Res
     check("cat key.pub", "listen = \"192.0.2.2\"", 2, "an IP address and a port")
 }
 
+#[test]
+fn no_pool_is_made_in_the_mount_point_of_a_missing_disk() -> Result<()> {
+    let script = r#"mkdir /srv/rds-csi; echo 'LABEL=pool /srv/rds-csi xfs nofail 0 0' >>/etc/fstab
+        echo 'simulated_nvmet = "/run/nvmet"' >settings
+        "$0" storage-server init --config settings || { rmdir /srv/rds-csi && exit 9; }"#;
+    Machine::new()?.expect(script, 9, &["run `mount /srv/rds-csi`"]).map(drop)
+}
+
 /// For 192.0.2.2, with a pool that fits the disk.
 const INVITE: &str = r#"cat >invitation <<END
 id = 1

@@ -32,9 +32,8 @@ impl Section<'_> {
     pub(crate) fn run_next(&mut self) -> Result<String> {
         let (block, begun) =
             (self.blocks.pop_front().context("the section has no more commands")?, Instant::now());
-        let printed = self.cluster.shell(&block)?;
-        let first: String = block.trim_start().chars().take(60).collect();
-        self.cluster.print(&format!("`{}…` ran in {}", first.replace('\n', ";"), elapsed_since(begun)));
+        let printed = self.cluster.shell_aloud(&block)?;
+        self.cluster.print(&format!("that took {}", elapsed_since(begun)));
         Ok(printed)
     }
 
@@ -75,7 +74,7 @@ impl Cluster {
             ensure!(lines.iter().any(|line| line.ends_with(end)), "{page}: no command ends with `{end}`");
         }
         for line in &lines {
-            let printed = self.shell(line).with_context(|| page.to_owned())?;
+            let printed = self.shell_aloud(line).with_context(|| page.to_owned())?;
             for &(end, expected) in &expectations {
                 let is_met = !line.ends_with(end) || printed.contains(expected);
                 ensure!(is_met, "{page}: `{line}` printed {printed}");
@@ -108,6 +107,16 @@ impl Cluster {
     /// Runs a command as the administrator's shell would, and returns its output.
     pub(crate) fn shell(&self, line: &str) -> Result<String> {
         run(&mut self.shell_command(line)?)
+    }
+
+    /// As [`Self::shell`], and logs the command with all that it prints. The pages' outputs are taken from that log.
+    fn shell_aloud(&self, line: &str) -> Result<String> {
+        let output = self.shell_command(line)?.output().with_context(|| format!("cannot start `{line}`"))?;
+        let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+        let transcript = format!("$ {}\n{stderr}{stdout}", line.trim());
+        ensure!(output.status.success(), "{}: {transcript}", output.status);
+        self.print(transcript.trim_end());
+        Ok(stdout.into_owned())
     }
 
     /// The command of [`Self::shell`].

@@ -26,7 +26,7 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
     let records = vm.progress(&[ROOT]).await?;
 
     cluster.kubectl(&["delete", "namespace", NAMESPACE, WAIT])?;
-    cluster.print(&cluster.section("docs/disasters.md", "A namespace was deleted", &[])?.run_next()?);
+    cluster.section("docs/disasters.md", "A namespace was deleted", &[])?.run_next()?;
     let returned = bound_claims(cluster).await?;
     ensure!(returned == claims, "{claims:?} came back as {returned:?}");
 

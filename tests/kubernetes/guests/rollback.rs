@@ -31,7 +31,7 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
     for (expected, records) in [("intact", before), ("destroyed", after)] {
         vm.stop().await?;
         let claims = claims(cluster).await?;
-        cluster.print(&page.run_next()?);
+        page.run_next()?;
         ensure!(claims == self::claims(cluster).await?, "the command has changed one of {claims:?}");
         vm.start().await?;
         let found = vm.sh("cat /important").await?;

@@ -2,6 +2,7 @@
 //!
 //! Each pool is a Linux server of [`linux`], with an sshd and a service of its own. All share one XFS, and loop devices replace NVMe/TCP.
 
+mod ledger;
 mod nights;
 mod scheduler;
 mod servers;
@@ -16,6 +17,8 @@ use crate::volumes::linux;
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Scenario {
+    /// First, so that the others have a recovered ledger, and pools that were empty then.
+    Ledger,
     Scheduler,
     Nights,
     Vms,
@@ -28,6 +31,7 @@ pub(crate) async fn run_all(cluster: &mut Cluster, scenarios: &[Scenario]) -> Re
     for scenario in scenarios {
         cluster.print(&format!("--- {}", scenario.name()));
         let result = match scenario {
+            Scenario::Ledger => ledger::run(cluster).await,
             Scenario::Scheduler => scheduler::run(cluster).await,
             Scenario::Nights => nights::run(cluster, &mut values).await,
             Scenario::Vms => vms::run(cluster, &values).await,

@@ -39,7 +39,7 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
 }
 
 /// A claim, and a pod of the same name for any node.
-fn request(cluster: &Cluster, name: &str, class: &str, size: &str) -> Result<()> {
+pub(super) fn request(cluster: &Cluster, name: &str, class: &str, size: &str) -> Result<()> {
     let mut claim = objects::claim(name, class, "ReadWriteOnce", "Filesystem");
     claim["spec"]["resources"]["requests"]["storage"] = json!(size);
     cluster.apply(&[claim, objects::pod(name, "", &[(name, "/data")])])

@@ -1,4 +1,5 @@
-//! Two bare servers become a mirrored pair by the commands of docs/pair.md. Two pods and a QEMU guest write through a switch-over
+//! Two bare servers become a mirrored pair by the commands of docs/pair.md. Two pods and a QEMU guest write through the
+//! replacement of the ledger and of the SSH key, through a switch-over,
 //! and through the automatic takeover after a power cut. The recovery of dead nodes is on, and must not take the nodes' lost
 //! connections for a death. A claim that was deleted before both changes then comes back, and each acknowledged write is found.
 //!
@@ -43,6 +44,8 @@ pub(super) async fn run(cluster: &Cluster, system: &mut System) -> Result<()> {
     let in_trash = write_and_delete(cluster).await?;
     let guest = start_load(cluster).await?;
     progress(cluster, &guest).await.context("before the switch-over")?;
+    replace_ledger_and_key(cluster).await?;
+    progress(cluster, &guest).await.context("with a new ledger")?;
     expect_recovery_on(cluster).await?;
     let before = holders(cluster).await?;
 
@@ -131,10 +134,21 @@ async fn primary(cluster: &Cluster, phase: &str, copies: u64) -> Result<usize> {
     cluster.eventually_slowly(&format!("the pair is {phase}"), find).await
 }
 
+/// The changes of the primary then show that both servers follow the new ledger, and accept the new key.
+async fn replace_ledger_and_key(cluster: &Cluster) -> Result<()> {
+    let before = primary(cluster, "mirrored", 2).await?;
+    for command in ["recover-ledger --outdated", "rotate-key rds-csi-new"] {
+        cluster.print(&cluster.shell(&format!("kubectl rds {command} --yes"))?);
+    }
+    ensure!(primary(cluster, "mirrored", 2).await? == before, "the primary has changed");
+    Ok(())
+}
+
 async fn switch_over(cluster: &Cluster) -> Result<()> {
     let patient = [("pair switch-over", "pair switch-over --deadline 300")];
     let old = primary(cluster, "mirrored", 2).await?;
-    cluster.print(&cluster.section(PAGE, "Switch over for maintenance", &patient)?.run_next()?);
+    cluster.section(PAGE, "Switch over for maintenance", &patient)?.run_next()?;
+    cluster.print(&cluster.shell("kubectl rds pair")?);
     ensure!(primary(cluster, "mirrored", 2).await? != old, "the primary is the same");
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! The program against a scripted kubectl, the file `../kubectl`. `tests/kubernetes/operation/check.rs` has a real cluster.
 #![cfg(test)]
 
+mod recovery;
 mod rollback;
 mod undelete;
 
