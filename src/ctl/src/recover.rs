@@ -85,6 +85,9 @@ pub(super) struct Rebuild {
     /// For `kubectl rds recover-cluster`, which first checks the former nodes, and asks
     #[arg(long, hide = true)]
     end_former_exports: bool,
+    /// For `kubectl rds recover-ledger`: end only the exports to these nodes
+    #[arg(long, hide = true, value_delimiter = ',', requires = "end_former_exports")]
+    former_nodes: Vec<String>,
 }
 
 impl Backup {
@@ -210,8 +213,14 @@ impl Rebuild {
         deadline: Duration,
         output: OutputFormat,
     ) -> Result<String, Failure> {
-        let Self { import, drop_deleted, end_former_exports } = self.clone();
-        let first = TakeInPart { rebuild: true, drop_deleted, end_former_exports, ..TakeInPart::default() };
+        let Self { import, drop_deleted, end_former_exports, former_nodes } = self.clone();
+        let first = TakeInPart {
+            rebuild: true,
+            drop_deleted,
+            end_former_exports,
+            former_nodes,
+            ..TakeInPart::default()
+        };
         import.report(&import.run(access, deadline, first).await?, output, |_| true)
     }
 }

@@ -249,6 +249,32 @@ async fn a_ledger_is_restored_and_rebuilt_on_a_linux_server() -> Result<()> {
     .await
 }
 
+/// Neither export has a VolumeAttachment, but only one node is known to be off.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rebuild_ends_only_the_former_exports_of_the_named_nodes() -> Result<()> {
+    Lab::run_on(crate::pools::linux::cluster(), async |lab| {
+        let (csi, objects) = (lab.csi("controller-1")?, path(lab, "objects.json"));
+        let running = ConnectedVolume::create(lab, &csi, "running", NODE).await?;
+        let off = ConnectedVolume::create(lab, &csi, "off", "node-b").await?;
+        let items = [&running, &off].map(|volume| {
+            let mut object = persistent_volume(&volume.id, MIB, "");
+            object["spec"]["csi"]["volumeAttributes"] = json!(volume.context);
+            object
+        });
+        fs::write(&objects, list(items.to_vec()).to_string())?;
+        lab.kill("node-b")?;
+        lose_everything(lab).await?;
+
+        let flags = ["--apply", "--end-former-exports", "--former-nodes=node-b"];
+        ctl_eventually_ok(lab, &[&["rebuild", "--from-json", text(&objects)?], &flags[..]].concat()).await?;
+        let offered = format!("{:?}", server::offered(lab)?);
+        ensure!(offered.contains(&running.id) && !offered.contains(&off.id), "{offered}");
+        ensure!(holders(lab, &off.id).await?.is_empty(), "the node that is off has its volume");
+        lab.start_again("node-b").await
+    })
+    .await
+}
+
 /// Adds disks to the simulated appliance as the Go driver creates them: without `mount-filesystem=no`.
 async fn add_disks(lab: &mut Lab, disks: &[(String, i64, String)]) -> Result<()> {
     let simulator = lab.simulator();

@@ -98,7 +98,8 @@ impl Restorer {
             .await
             .transpose()?
             .ok_or_else(|| Status::invalid_argument("the request has no Kubernetes objects"))?;
-        let TakeInPart { apply, rebuild, drop_deleted, end_former_exports, appliance, data } = first;
+        let TakeInPart { apply, rebuild, drop_deleted, end_former_exports, former_nodes, appliance, data } =
+            first;
         let chosen = self.chosen(&appliance)?;
         let objects = Objects::parse(&collect(&mut parts, data, |part| part.data).await?, csi::DRIVER_NAME)
             .map_err(|why| Status::invalid_argument(format!("the Kubernetes objects: {why}")))?;
@@ -129,7 +130,7 @@ impl Restorer {
             self.take_over(&surveys, &state, rebuild, deadline).await?;
             state = self.state(deadline).await?;
             for survey in &mut surveys {
-                self.end_former_exports(survey, &state, &request.objects).await?;
+                self.end_former_exports(survey, &state, &request.objects, &former_nodes).await?;
                 *survey = self.survey(survey.appliance.clone(), &state).await?;
             }
         }
@@ -334,11 +335,17 @@ impl Restorer {
         survey: &Survey,
         state: &State,
         objects: &Objects,
+        only_to: &[String],
     ) -> Result<(), Status> {
         let Survey { appliance: on, inventory, .. } = survey;
         let (Some(inventory), Some(server)) = (inventory, &on.backend().succession) else { return Ok(()) };
         let claimant = self.claimant(on, state)?;
         for (id, export) in inventory.exports.iter().filter(|(id, _)| state.is_inherited(id.generation)) {
+            let is_named =
+                export.node.as_ref().is_some_and(|own| only_to.iter().any(|node| own.as_str() == node));
+            if !only_to.is_empty() && !is_named {
+                continue;
+            }
             let is_its_node = |node: &str| export.node.as_ref().is_none_or(|own| own.as_str() == node);
             let volumes = objects.volumes_with(id.volume.as_str()).iter();
             let mut attachments = volumes.flat_map(|volume| objects.attachments_of(volume));

@@ -1,7 +1,10 @@
 //! `kubectl rds recover-cluster`: only the pools are left. They have the descriptions of their volumes.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
+use proto::operator::v1::TakeInRow;
 
 use super::facts::{Facts, Leave};
 use super::import::{self, Import};
@@ -27,6 +30,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     let mut facts = Facts::gather(kubectl, &[]).context(UNCHANGED)?;
+    facts.look_before_order(kubectl).context(UNCHANGED)?;
     if facts.order.is_none() && has_ended(&facts, COMMAND) {
         return import::end(kubectl, &facts.namespace);
     }
@@ -56,13 +60,20 @@ fn recover(kubectl: &Kubectl, facts: &mut Facts, order: Order, options: &Options
     facts.look_at_volumes(kubectl)?;
     let claims = examine(kubectl, facts, options)?;
     claims.create(kubectl)?;
-    let import = Import { kubectl, facts, leave: &options.leave, nodes_off: &[], ends_former_exports: true };
+    let import = Import { kubectl, facts, leave: &options.leave, nodes_off: &[], is_new_cluster: true };
     let rows = import.rebuild()?;
     claims.await_binding(kubectl)?;
     import.finish(&rows)?;
-    say(
-        "Now apply the manifests of the VMs and the other workloads. Snapshots have got no objects; `kubectl rds orphans` lists any.",
-    )
+    let volumes = BTreeSet::from_iter(facts.volumes().map(|(_, volume)| &volume.id));
+    let is_snapshot = |row: &&TakeInRow| row.verdict != "refused" && !volumes.contains(&row.volume_id);
+    let snapshots = some(rows.iter().filter(is_snapshot).map(|row| &row.volume_id));
+    if !snapshots.is_empty() {
+        say(&format!(
+            "These snapshots keep their space, but have no objects: {snapshots}. `kubectl rds snapshots` lists all, and docs/snapshots.md \
+             shows how to use or delete such orphans."
+        ))?;
+    }
+    say("Now apply the manifests of the VMs and the other workloads.")
 }
 
 fn check_is_new(facts: &Facts) -> Result<()> {
@@ -74,7 +85,8 @@ fn check_is_new(facts: &Facts) -> Result<()> {
     );
     ensure!(
         facts.volumes().all(|(_, volume)| !volume.is_known),
-        "this cluster is not new: its ledger has {} volumes; check kubectl's context",
+        "this cluster is not new: its ledger has {} volumes; check kubectl's context. If a GitOps tool has just made those volumes, \
+         delete their claims. For a pool that was added later, see docs/disasters.md",
         reply.volumes
     );
     ensure!(

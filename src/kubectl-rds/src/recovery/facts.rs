@@ -42,7 +42,7 @@ pub(super) struct Facts {
     pub(super) pods: Vec<Pod>,
     /// Without answers if no controller runs.
     pub(super) status: Report,
-    /// Empty if no controller runs.
+    /// Empty until they are examined.
     pub(super) pools: Vec<PoolSurvey>,
     /// Those of this driver, by the volume's ID.
     pub(super) objects: BTreeMap<String, PersistentVolume>,
@@ -75,14 +75,19 @@ impl Facts {
             Err(error) if !pods.is_empty() => bail!("{error:#}\n{}", remedies(pods.iter())),
             found => found?,
         };
-        let mut facts = Self { namespace, order, pods, status, ..Self::default() };
+        let facts = Self { namespace, order, pods, status, ..Self::default() };
         if facts.order.is_none() {
             facts.check_controllers(damaged)?;
-            if !facts.status.answers.is_empty() {
-                facts.look_at_volumes(kubectl)?;
-            }
         }
         Ok(facts)
+    }
+
+    /// As [`Self::look_at_volumes`], unless the controllers are down, or may be restarting after an order.
+    pub(super) fn look_before_order(&mut self, kubectl: &Kubectl) -> Result<()> {
+        if self.order.is_some() || self.status.answers.is_empty() {
+            return Ok(());
+        }
+        self.look_at_volumes(kubectl)
     }
 
     /// Controllers that have just started log in all at once, which can take a busy server longer than one attempt.
@@ -206,8 +211,13 @@ fn survey(kubectl: &Kubectl, status: &Report) -> Result<Vec<PoolSurvey>> {
     if let Some(PoolSurvey { name, problem, servers, .. }) =
         reply.pools.iter().find(|pool| !pool.problem.is_empty())
     {
-        let of_pair =
-            if servers.len() > 1 { ". If the pair has no primary, see `kubectl rds pair`" } else { "" };
+        let of_pair = match (servers.len() > 1, status.reply.leader_id) {
+            (false, _) => "",
+            (true, Some(_)) => ". If the pair has no primary, see `kubectl rds pair`",
+            (true, None) => {
+                ". If both servers of the pair run, it waits for a leader: run `recover-ledger` with --pair-waits"
+            }
+        };
         bail!(
             "pool {name} does not answer: {problem}. Start its server, and try again. If the pool is lost for good, remove it from the values, and delete the controllers' pods{of_pair}"
         );

@@ -24,9 +24,10 @@ pub(super) struct Import<'a> {
     pub(super) kubectl: &'a Kubectl,
     pub(super) facts: &'a Facts,
     pub(super) leave: &'a Leave,
-    /// Their VolumeAttachments do not count.
+    /// Their VolumeAttachments do not count, and their exports end.
     pub(super) nodes_off: &'a [String],
-    pub(super) ends_former_exports: bool,
+    /// Then all exports without a VolumeAttachment end. Otherwise such an export may be that of a running pod.
+    pub(super) is_new_cluster: bool,
 }
 
 impl Import<'_> {
@@ -72,7 +73,12 @@ impl Import<'_> {
             Ok(!plan.rows.iter().flat_map(|row| &row.reasons).any(|why| why.contains("node ")))
         })?;
         let mut flags = vec!["--apply", "--allow-refused"];
-        flags.extend(self.ends_former_exports.then_some("--end-former-exports"));
+        let former_nodes = format!("--former-nodes={}", self.nodes_off.join(","));
+        if !self.nodes_off.is_empty() {
+            flags.extend(["--end-former-exports", &former_nodes]);
+        } else if self.is_new_cluster {
+            flags.push("--end-former-exports");
+        }
         let TakeInReply { mut rows, warnings, .. } = self.rebuild_once(&flags)?;
         let is_in_plan =
             |warning: &str| ["another cluster", "is left alone"].iter().any(|part| warning.contains(part));
@@ -100,18 +106,27 @@ impl Import<'_> {
     }
 
     /// No data is changed by that, and the checks of the command have shown that the former cluster is gone.
-    fn adopt_pairs(&self) -> Result<()> {
+    ///
+    /// Returns a warning for each pair that is left. The import needs only a primary that serves, and other pools must not wait
+    /// for a standby.
+    fn adopt_pairs(&self) -> Result<Vec<String>> {
+        let mut warnings = Vec::new();
         if self.facts.pools.iter().all(|pool| pool.servers.len() < 2) {
-            return Ok(());
+            return Ok(warnings);
         }
         for pool in status(self.kubectl)?.appliances {
             if pool.pair.is_some_and(|pair| pair.problem.contains("follows another cluster")) {
-                let words = ["pair", "adopt", "--pool", &pool.name];
-                self.kubectl.controller()?.ctl_within::<Value>(Duration::from_secs(90), &words)?;
-                say(&format!("The pair {} follows this cluster now.", pool.name))?;
+                let (name, words) = (&pool.name, ["pair", "adopt", "--pool", &pool.name]);
+                match self.kubectl.controller()?.ctl_within::<Value>(Duration::from_secs(90), &words) {
+                    Ok(_) => say(&format!("The pair {name} follows this cluster now."))?,
+                    Err(error) => warnings.push(format!(
+                        "warning: the pair {name} does not follow this cluster yet: {error}\nIt does so by itself once both servers \
+                         answer. If one is lost, see `kubectl rds pair --pool {name}`"
+                    )),
+                }
             }
         }
-        Ok(())
+        Ok(warnings)
     }
 
     /// Fails, and leaves the requests held back, while a volume is refused that may be in use.
@@ -136,7 +151,7 @@ impl Import<'_> {
             Vec::from_iter(open.iter().map(line)).join("\n")
         );
         left.iter().try_for_each(|row| say(&format!("Left out: {}", line(row))))?;
-        self.adopt_pairs()?;
+        self.adopt_pairs()?.iter().try_for_each(|warning| say(warning))?;
         end(self.kubectl, &self.facts.namespace)
     }
 }

@@ -39,7 +39,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
-    let (answers, pools) = examine(kubectl, options).context(UNCHANGED)?;
+    let Found { answers, pools, other_pools } = examine(kubectl, options).context(UNCHANGED)?;
     let (file, servers) = (options.key.display(), some(pools.iter().flat_map(|pool| &pool.servers)));
     let mut steps = Vec::from_iter((!options.key.exists()).then(|| format!("make the key {file}")));
     steps.extend([
@@ -61,13 +61,37 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     authorize(&pools, &public, Some("--dry-run"), options)
         .context("no server and no controller was changed")?;
     rotate(kubectl, &answers, &pools, &public, options).context(REPEAT)?;
-    say(&format!(
-        "Only {file} is accepted now; each server keeps the former list as authorized_keys.replaced. Keep {file} and {file}.pub \
-         in place of the former key's files, and put {file} into your values or your Secret: a new server or cluster would otherwise get the former key."
-    ))
+    say(&what_to_keep(&options.key, &other_pools))
 }
 
-fn examine(kubectl: &Kubectl, options: &Options) -> Result<(Vec<Answer>, Vec<PoolSurvey>)> {
+/// Pools share the key of the values, unless they have their own.
+fn what_to_keep(key: &Path, other_pools: &[String]) -> String {
+    let file = key.display();
+    let advice = if other_pools.is_empty() {
+        format!(
+            "Keep {file} and {file}.pub in place of the former key's files, and put {file} into your values or your Secret: a new server \
+             or cluster would otherwise get the former key."
+        )
+    } else {
+        format!(
+            "The other pools ({}) have the key that they had, so do NOT replace that key in your files, your values or your Secret. Keep \
+             {file} and {file}.pub too: in a new cluster, each pool needs its own privateKey.",
+            some(other_pools)
+        )
+    };
+    format!(
+        "Only {file} is accepted now; each server keeps the former list as authorized_keys.replaced. {advice}"
+    )
+}
+
+struct Found {
+    answers: Vec<Answer>,
+    /// Those that get the key.
+    pools: Vec<PoolSurvey>,
+    other_pools: Vec<String>,
+}
+
+fn examine(kubectl: &Kubectl, options: &Options) -> Result<Found> {
     ensure!(!options.ssh_user.starts_with('-'), "--ssh-user: is no user's name");
     if options.key.exists() {
         public_half(&options.key)?;
@@ -81,19 +105,20 @@ fn examine(kubectl: &Kubectl, options: &Options) -> Result<(Vec<Answer>, Vec<Poo
     if let Some(silent) = answers.iter().find(|answer| answer.error.is_some()) {
         bail!("{} does not answer, so it cannot try the new key; start it first", pod_of(silent));
     }
-    let mut pools = survey(kubectl, answers.first().context("there is no controller")?)
+    let pools = survey(kubectl, answers.first().context("there is no controller")?)
         .context("this needs controllers of 0.5.0 or later")?;
     if let Some(name) = options.pools.iter().find(|name| pools.iter().all(|pool| pool.name != **name)) {
         bail!("--pool: there is no {name}; the pools are {}", some(pools.iter().map(|pool| &pool.name)));
     }
-    pools.retain(|pool| options.pools.is_empty() || options.pools.contains(&pool.name));
+    let (pools, others): (Vec<_>, Vec<_>) =
+        pools.into_iter().partition(|pool| options.pools.is_empty() || options.pools.contains(&pool.name));
     if let Some(pool) = pools.iter().find(|pool| pool.kind != "linux") {
         bail!(
             "pool {} is on RouterOS, whose key you replace by hand; name the other pools with --pool",
             pool.name
         );
     }
-    Ok((answers, pools))
+    Ok(Found { answers, pools, other_pools: others.into_iter().map(|pool| pool.name).collect() })
 }
 
 /// As one controller finds them.
@@ -200,4 +225,15 @@ fn store(kubectl: &Kubectl, namespace: &str, pools: &[PoolSurvey], key: &str) ->
     let input = kubectl::input_of(json!(secret).to_string().as_bytes())?;
     kubectl::output_with(kubectl.command().args(["replace", "--filename=-", FIELD_MANAGER]), input, SSH_LIMIT)
         .map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_former_key_is_kept_while_another_pool_needs_it() {
+        assert!(what_to_keep(Path::new("new"), &[]).contains("in place of the former key"));
+        assert!(what_to_keep(Path::new("new"), &["rose".to_owned()]).contains("do NOT replace"));
+    }
 }

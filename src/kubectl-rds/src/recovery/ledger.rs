@@ -30,6 +30,9 @@ pub(crate) struct Options {
     /// A node that has volumes, does not report, and is powered off. Its attachments are not imported
     #[arg(long, value_name = "NODE", value_delimiter = ',')]
     node_is_off: Vec<String>,
+    /// Both servers of a pair run, but it has no primary, for which it needs a leader. No backup is restored then
+    #[arg(long)]
+    pair_waits: bool,
     #[command(flatten)]
     leave: Leave,
     #[command(flatten)]
@@ -38,6 +41,10 @@ pub(crate) struct Options {
 
 pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     let mut facts = Facts::gather(kubectl, &options.damaged).context(UNCHANGED)?;
+    // The pools are examined again before any of them is changed.
+    if !options.pair_waits || facts.status.reply.leader_id.is_some() {
+        facts.look_before_order(kubectl).context(UNCHANGED)?;
+    }
     if facts.order.is_none() && !options.outdated && has_ended(&facts, COMMAND) {
         return import::end(kubectl, &facts.namespace);
     }
@@ -76,15 +83,12 @@ fn recover(kubectl: &Kubectl, facts: &mut Facts, order: Order, options: &Options
     facts.await_pools(kubectl)?;
     facts.look_at_volumes(kubectl)?;
     check_rest(kubectl, facts, options)?;
-    let unattached = Vec::from_iter(facts.pools.iter().flat_map(|pool| facts.unattached(pool)));
     let import = Import {
         kubectl,
         facts,
         leave: &options.leave,
         nodes_off: &options.node_is_off,
-        // Any other export without a VolumeAttachment may be that of a running pod.
-        ends_former_exports: !options.node_is_off.is_empty()
-            && unattached.iter().all(|one| options.node_is_off.contains(&one.node_id)),
+        is_new_cluster: false,
     };
     if !backup_pool.is_empty() {
         import.restore(&backup_pool)?;
@@ -120,20 +124,37 @@ fn check_loss(facts: &Facts, options: &Options) -> Result<()> {
 fn check_rest(kubectl: &Kubectl, facts: &Facts, options: &Options) -> Result<()> {
     check_pools(facts, options)?;
     facts.check_orphans_stay(kubectl, |_| true)?;
-    if !options.leave.volumes.is_empty() {
-        check_left_are_unused(facts, options, &kubectl.list(&["pods", "--all-namespaces"], |_| true)?)?;
-    }
-    if options.node_is_off.is_empty() {
+    if options.leave.volumes.is_empty() && options.node_is_off.is_empty() {
         return Ok(());
     }
-    let running = kubectl.list(&["nodes"], |node: &Node| {
-        node.is_ready() && options.node_is_off.iter().any(|name| name == node.name())
-    })?;
-    ensure!(
-        running.is_empty(),
-        "--node-is-off: {} is ready, so it is not off",
-        some(running.iter().map(Node::name))
-    );
+    let ready = kubectl.list(&["nodes"], Node::is_ready)?;
+    let ready = Vec::from_iter(ready.iter().map(Node::name));
+    if let Some(node) = options.node_is_off.iter().find(|name| ready.contains(&name.as_str())) {
+        bail!("--node-is-off: {node} is ready, so it is not off");
+    }
+    if options.leave.volumes.is_empty() {
+        return Ok(());
+    }
+    check_left_are_unused(facts, options, &kubectl.list(&["pods", "--all-namespaces"], |_| true)?)?;
+    check_left_have_no_silent_node(facts, options, &ready)
+}
+
+/// Such a node may write although its pod is deleted. A Linux server would refuse the next node, but RouterOS cannot.
+fn check_left_have_no_silent_node(facts: &Facts, options: &Options, ready: &[&str]) -> Result<()> {
+    let left =
+        facts.volumes().filter(|(pool, volume)| pool.kind != "linux" && options.leave.names(&volume.id));
+    for (id, object) in left.filter_map(|(_, volume)| facts.objects.get_key_value(&volume.id)) {
+        let attached =
+            facts.attachments.iter().filter(|one| one.spec.source.persistent_volume_name == object.name());
+        let mut nodes = attached.map(|one| &one.spec.node_name);
+        if let Some(node) =
+            nodes.find(|node| !ready.contains(&node.as_str()) && !options.node_is_off.contains(node))
+        {
+            bail!(
+                "--leave: {node} has {id}, and is not ready, so it may still write. Power it off, and add --node-is-off {node}"
+            );
+        }
+    }
     Ok(())
 }
 
@@ -341,6 +362,26 @@ mod tests {
         assert!(!is_refused("--leave b", &pods) && !is_refused("--leave a --node-is-off node-a", &pods));
         pods[0].metadata.deletion_timestamp = Some(String::new());
         assert!(!is_refused("--leave a", &pods));
+    }
+
+    #[test]
+    fn a_silent_nodes_volume_on_routeros_is_not_left_out() {
+        let mut facts = lost();
+        facts.objects = typed!({"a": {"metadata": {"name": "pv"}}, "b": {}});
+        facts.attachments =
+            typed!([{"spec": {"nodeName": "node-a", "source": {"persistentVolumeName": "pv"}}}]);
+        for (kind, flags, ready, is_refused) in [
+            ("routeros", "--leave a", "node-b", true),
+            ("routeros", "--leave a", "node-a", false),
+            ("routeros", "--leave a --node-is-off node-a", "node-b", false),
+            ("routeros", "--leave b", "node-b", false),
+            ("linux", "--leave a", "node-b", false),
+        ] {
+            facts.pools[0].kind = kind.to_owned();
+            let Line { options } = Line::parse_from(["x"].into_iter().chain(flags.split_whitespace()));
+            let checked = check_left_have_no_silent_node(&facts, &options, &[ready]);
+            assert_eq!(checked.is_err(), is_refused, "{kind} {flags} {ready}");
+        }
     }
 
     #[test]

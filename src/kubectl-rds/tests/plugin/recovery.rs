@@ -56,3 +56,36 @@ fn a_replaced_controller_is_awaited_if_the_others_were_silent_only_at_first() {
     let (status, text) = cluster.run("replace-controller controller-0 --yes");
     assert!(status == 0 && text.contains("controller-0 is a voter again"), "{text}");
 }
+
+#[test]
+fn a_pair_that_waits_for_a_leader_stops_a_recovery_only_without_the_flag() {
+    let cluster = Cluster::new();
+    let controller = json!({"env": [{"name": "RDS_CSI_RECOVERY_ORDER"}]});
+    cluster
+        .list("pods", json!([{"metadata": {"name": "controller-0"}, "spec": {"containers": [controller]}}]));
+    cluster.replies("status", &[json!({"answers": [{"is_voter": true}, {}, {}]})]);
+    cluster.replies("survey", &[json!({"pools": [{"servers": ["a", "b"], "problem": "no route"}]})]);
+    let (status, text) = cluster.run("recover-ledger --dry-run");
+    assert!(status == 1 && text.contains("--pair-waits"), "{text}");
+    let (status, text) = cluster.run("recover-ledger --dry-run --pair-waits");
+    assert!(status == 0 && text.contains("with an empty ledger"), "{text}");
+
+    cluster.replies("status", &[json!({"answers": [{"is_voter": true}, {"is_voter": true}, {}]})]);
+    assert!(cluster.run("recover-ledger --dry-run --pair-waits").1.contains("it is not lost"));
+}
+
+#[test]
+fn a_pairs_dead_standby_does_not_keep_the_requests_held_back() {
+    let cluster = with_new_ledger(&[]);
+    let pair = json!({"name": "default", "pair": {"problem": "it follows another cluster"}});
+    cluster.replies(
+        "status",
+        &[json!({"leader_id": 1, "answers": [{"started_with_order": ORDER}], "appliances": [pair]})],
+    );
+    cluster.replies("survey", &[json!({"pools": [{"name": "default", "servers": ["a", "b"]}]})]);
+    cluster
+        .set_ctl(&format!("[ $3 != pair ] || {{ echo a server does not answer >&2; exit 1; }}; {REPLYING}"));
+    let (status, text) = cluster.run("recover-ledger --yes");
+    assert!(status == 0 && text.matches("a server does not answer").count() == 1, "{text}");
+    assert!(cluster.changes().iter().any(|call| call.starts_with("delete configmap")));
+}

@@ -72,9 +72,30 @@ fn on_this_machine(
     ServerConfig { directory, state_directory, simulated_nvmet, pair, name, listen, ..kept }
 }
 
+/// The changed settings that both servers of a pair need alike, except for the protections, which an invitation names by themselves.
+pub(super) fn shared_in_pair(config: &ServerConfig) -> Result<toml::Table> {
+    let usual = ServerConfig::default();
+    let ServerConfig { listen, only_nodes, require_authentication, .. } = usual;
+    let shared = on_this_machine(config.clone(), &usual, None, |_| false);
+    let mut changed =
+        toml::Table::try_from(ServerConfig { listen, only_nodes, require_authentication, ..shared })?;
+    let usual = toml::Table::try_from(usual)?;
+    changed.retain(|key, value| usual.get(key) != Some(value));
+    Ok(changed)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pair_shares_only_the_changed_settings_of_the_pool() {
+        let own = "directory = '/etc'\nstate_directory = '/x'\nlisten = '[::]:4425'\nonly_nodes = true\ndefragment = true\ncapacity_bytes = 2000000";
+        assert_eq!(
+            shared_in_pair(&crate::parse(own).unwrap()).unwrap().to_string(),
+            "capacity_bytes = 2000000\n"
+        );
+    }
 
     #[test]
     fn the_protections_and_the_port_come_back_but_no_path_and_no_foreign_address() {

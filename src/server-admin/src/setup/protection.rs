@@ -10,7 +10,7 @@ use super::pair::PairStep;
 use super::settings::new_settings;
 use super::step::Step;
 use super::system::{self, tool};
-use super::{Plan, network};
+use super::{Plan, kept_settings, network};
 use crate::instance::Instance;
 use crate::setup::pair::invitation::Invitation;
 
@@ -20,6 +20,8 @@ pub(super) struct Protection {
     /// If the kernel can authenticate, which is known only once its module is loaded.
     require_authentication: bool,
     only_nodes: bool,
+    /// The further settings of the pair's other server.
+    shared: toml::Table,
 }
 
 /// Has to be last: its step precedes the one after which the pool is no longer new. Edited settings are left alone.
@@ -50,20 +52,27 @@ pub(super) fn examine(
     let Some(at) = at else { return Ok(()) };
     let (require_authentication, only_nodes) = invitation
         .map_or((require_authentication, true), |other| (other.require_authentication, other.only_nodes));
-    let path = instance.settings();
+    let (path, shared) =
+        (instance.settings(), invitation.map(|other| other.settings.clone()).unwrap_or_default());
     if is_edited(instance, config)? {
+        if invitation.is_some() && shared != kept_settings::shared_in_pair(config)? {
+            plan.warnings.push(format!(
+                "{} differs from the other server's settings, so a takeover would change the pool's rules; make the two equal",
+                path.display()
+            ));
+        }
         if only_nodes && !config.only_nodes {
             plan.warnings.push(format!(
                 "{} was edited, and stays as it is; to close the pool, set listen, only_nodes and require_authentication",
                 path.display()
             ));
         }
-    } else if require_authentication || only_nodes {
+    } else if require_authentication || only_nodes || !shared.is_empty() {
         let own = address
             .filter(|address| address.is_ipv4() == config.listen.is_ipv4() && network::is_own(*address));
         let listen = own.map_or(config.listen, |own| SocketAddr::new(own, config.listen.port()));
         let protection =
-            Protection { instance: instance.clone(), listen, require_authentication, only_nodes };
+            Protection { instance: instance.clone(), listen, require_authentication, only_nodes, shared };
         plan.steps.insert(at, Step::Protect(protection));
     }
     Ok(())
@@ -93,9 +102,12 @@ impl Protection {
             .replace("; these are the defaults", "")
             .replace(&before.to_string(), &self.listen.to_string())
             .replace("require_authentication = false", &format!("require_authentication = {required}"));
+        let is_shared =
+            |line: &&str| line.split_once(" = ").is_some_and(|(key, _)| self.shared.contains_key(key));
+        let text = String::from_iter(text.split_inclusive('\n').filter(|line| !is_shared(line)));
         format!(
-            "{text}\n# Admit only the cluster's nodes to the port. Turn it off for nodes behind NAT.\nonly_nodes = {}\n",
-            self.only_nodes
+            "{text}{}\n# Admit only the cluster's nodes to the port. Turn it off for nodes behind NAT.\nonly_nodes = {}\n",
+            self.shared, self.only_nodes
         )
     }
 }
@@ -105,7 +117,8 @@ impl fmt::Display for Protection {
         let nodes = if self.only_nodes { ", admit only the cluster's nodes" } else { "" };
         let keys =
             if self.require_authentication { ", require authentication if this kernel has it" } else { "" };
-        write!(f, "set the pool to listen on {}{nodes}{keys}", self.listen)
+        write!(f, "set the pool to listen on {}{nodes}{keys}", self.listen)?;
+        self.shared.iter().try_for_each(|(key, value)| write!(f, ", {key} = {value}"))
     }
 }
 
@@ -124,12 +137,14 @@ mod tests {
                 listen,
                 require_authentication: true,
                 only_nodes: true,
+                shared: "overcommit_percent = 50\ndefragment = false".parse().unwrap(),
             };
             let config = crate::parse(&protection.text(before.parse().unwrap(), can)).unwrap();
             assert_eq!(
                 (config.listen, config.require_authentication, config.only_nodes),
                 (listen, can, true)
             );
+            assert_eq!(kept_settings::shared_in_pair(&config).unwrap(), protection.shared);
         }
     }
 }

@@ -9,6 +9,7 @@ use storage_server::PublicKey;
 use storage_server::pair::PairFiles;
 use types::Side;
 
+use crate::setup::kept_settings::shared_in_pair;
 use crate::setup::values::{Login, parse_address};
 
 /// As the server that joins sees the pair.
@@ -39,6 +40,9 @@ pub(in crate::setup) struct Invitation {
     pub(in crate::setup) ssh_port: u16,
     pub(in crate::setup) user: String,
     pub(in crate::setup) host_keys: Vec<String>,
+    /// Those of [`shared_in_pair`].
+    #[serde(default, skip_serializing_if = "toml::Table::is_empty")]
+    pub(in crate::setup) settings: toml::Table,
 }
 
 impl Invitation {
@@ -50,7 +54,7 @@ impl Invitation {
             } else {
                 text::read_text(path)
             };
-            let invitation: Self = toml::from_str(&text?).map_err(|_| {
+            let mut invitation: Self = toml::from_str(&text?).map_err(|_| {
                 anyhow!("not an invitation, or cut off; copy the file that `setup --pair-with` has named")
             })?;
             ensure!(PairFiles::is_secret(&invitation.secret), "secret: is damaged; copy the file again");
@@ -59,6 +63,10 @@ impl Invitation {
                 parse_address(&invitation.address).is_ok(),
                 "address: is not that of a server; copy the file again"
             );
+            let settings = crate::parse(&invitation.settings.to_string());
+            invitation.settings = shared_in_pair(
+                &settings.map_err(|_| anyhow!("settings: are invalid, or of a newer release"))?,
+            )?;
             let keys = invitation.host_keys.iter().map(|key| PublicKey::parse(key));
             let host_keys = keys.collect::<Result<_, _>>().map_err(|error| anyhow!("host_keys: {error}"))?;
             let login =
@@ -94,6 +102,7 @@ mod tests {
             ssh_port: 22,
             user: "rds-csi".to_owned(),
             host_keys: Vec::new(),
+            settings: toml::Table::new(),
         };
         let file = tempfile::NamedTempFile::new()?;
         std::fs::write(file.path(), toml::to_string(&invitation)?)?;

@@ -332,6 +332,7 @@ fn invite(
         ssh_port: here.login.ssh_port,
         user: here.instance.user(),
         host_keys: here.login.host_keys.iter().map(ToString::to_string).collect(),
+        settings: crate::setup::kept_settings::shared_in_pair(here.config)?,
     };
     let content = toml::to_string(&invitation)?.into_bytes();
     let is_there =
