@@ -45,5 +45,12 @@ pub(crate) async fn run_all(cluster: &mut Cluster, scenarios: &[Scenario]) -> Re
 
 async fn delete_all(cluster: &Cluster) -> Result<()> {
     cluster.in_namespace(&["delete", "pods,pvc", "--all", WAIT])?;
-    cluster.all_deleted().await
+    cluster.all_deleted().await?;
+    purge_trash(cluster)
+}
+
+/// Its entries hold their room, and the scenarios count on whole pools.
+fn purge_trash(cluster: &Cluster) -> Result<()> {
+    let entries = "$(kubectl rds trash | grep -o '^pvc-[^ ]*')";
+    cluster.shell(&format!("for entry in {entries}; do kubectl rds purge $entry --yes; done")).map(drop)
 }

@@ -32,6 +32,7 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
 
     cluster.in_namespace(&["delete", "pod,pvc", "first", WAIT])?;
     expect_running(cluster, "waiting", "zone-b")?;
+    super::purge_trash(cluster)?;
     expect_capacities(cluster, ["0", "1Gi"]).await?;
     let refusals = cluster.in_namespace(&["get", "events", "--field-selector=reason=ProvisioningFailed"])?;
     ensure!(refusals.is_empty(), "the scheduler has chosen a node without room: {refusals}");
