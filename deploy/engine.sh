@@ -127,8 +127,10 @@ is_pushed() {
 push_image() {
     if [ "$version" = "$release" ] && is_pushed "$2"; then
         pushed="Not pushed: $2 exists, and is kept. For other architectures than it has, use another REGISTRY."
+        is_image_kept=yes
         return
     fi
+    is_image_kept=
     case $engine in
     buildx) run_builder "$1" --tag "$2" --push ;;
     podman) write_with_podman "$1" "docker://$2" ;;
@@ -138,6 +140,17 @@ push_image() {
         ;;
     esac
     pushed="Pushed: $2 for $1."
+}
+
+# push_chart ARCHIVE REGISTRY [PRESENT_PLACE]: follows push_image, and adds a sentence to `pushed`. Beside an image that was kept,
+# the registry may have the release's chart, whose images are pinned.
+push_chart() {
+    if [ -n "$is_image_kept" ]; then
+        pushed+=$'\n'"The registry's chart is kept too. If it has none of version $version, run: helm push $1 oci://$2/charts"
+        return
+    fi
+    helm push "${3:-$1}" "oci://$2/charts" >&2 || return
+    pushed+=$'\n'"The chart is oci://$2/charts/rds-csi --version $version."
 }
 
 # digest_of NAME: prints the digest that the tag has in its registry, for all architectures.
