@@ -65,13 +65,19 @@ pub(crate) struct Mirrored<'a> {
 }
 
 impl<'a> Mirrored<'a> {
-    /// The pool is in use before it gets its second server.
+    /// The pool is in use before it gets its second server, unless the pair is of a release.
     pub(crate) async fn start(lab: &'a mut VmLab, choices: Choices) -> Result<Self> {
         // A node keeps a writer's log under the volume's name, also after the case.
         static STARTED: AtomicU32 = AtomicU32::new(0);
         let number = STARTED.fetch_add(1, Ordering::Relaxed);
         let servers = ServerPair::add_single_to(lab, choices.kernel, choices.origin).await?;
         let mut this = Self { lab, servers, writers: Vec::new(), choices, began: Instant::now() };
+        // The single server has today's program, whose first attachment would raise the pool's format above the release's.
+        let is_released = choices.origin == Origin::Released;
+        if is_released {
+            this.servers.mirror(this.lab, choices.takes_over_automatically).await?;
+            this.until_whole().await.context("the first copy")?;
+        }
         for (node, is_preallocated) in [(NODES[0], "false"), (NODES[1], "true")] {
             let mut volume =
                 this.volume(&format!("mirrored-{number}-{node}"), ("preallocated", is_preallocated)).await?;
@@ -81,7 +87,9 @@ impl<'a> Mirrored<'a> {
             this.writers.push((volume, writer, node));
         }
         this.start_overwriting().await?;
-        this.servers.mirror(this.lab, choices.takes_over_automatically).await?;
+        if !is_released {
+            this.servers.mirror(this.lab, choices.takes_over_automatically).await?;
+        }
         this.expect_healed("a pool in use gets a second server").await?;
         Ok(this)
     }

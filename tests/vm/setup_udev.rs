@@ -19,7 +19,7 @@ pub(crate) async fn hides_a_guests_disks(server: &DebianMachine) -> Result<()> {
     ensure!(rendered.status.success(), "{rendered:?}");
     let plugins: Value = serde_saphyr::from_str(&String::from_utf8(rendered.stdout)?)?;
     let quoted = |field: &str| -> Result<String> {
-        let value = plugins.pointer(&format!("/spec/template/spec/initContainers/1/{field}"));
+        let value = plugins.pointer(&format!("/spec/template/spec/initContainers/0/{field}"));
         let text = value.and_then(Value::as_str).context("the chart does not write the rule")?;
         Ok(format!("'{}'", text.replace('\'', r"'\''")))
     };

@@ -15,8 +15,8 @@ use clap::ValueEnum;
 use serde_json::Value;
 
 use crate::Named;
-use crate::cluster::Cluster;
 use crate::cluster::kubevirt::KubeVirt;
+use crate::cluster::{Cluster, NAMESPACE};
 use crate::driver::pages::Section;
 use crate::volumes::linux;
 use workload::Contents;
@@ -113,7 +113,15 @@ async fn one_vm(cluster: &Cluster, saved: &Contents) -> Result<()> {
     let mut expected = workload::change(cluster)?;
     expected.insert(workload::VM, saved[workload::VM].clone());
     workload::stop(cluster).await?;
+    // The pool has no room for both disks, so the restore waits until the operator gives today's data up.
+    let purge = format!(
+        r"until entry=$(kubectl -n velero get events | grep -oP 'pvc-\S+(?= \({NAMESPACE}/{}\))'); do sleep 1; done
+        kubectl rds purge $(head -1 <<<$entry) --yes",
+        workload::VM
+    );
+    let mut operator = cluster.shell_command(&purge)?.spawn()?;
     disaster(cluster, "One VM has to go back to a backup")?.run_rest()?;
+    ensure!(operator.wait()?.success(), "no event has named the entry that holds the room");
     velero::expect_restored(cluster, workload::COUNT).await?;
     workload::start_and_expect(cluster, &expected)
 }

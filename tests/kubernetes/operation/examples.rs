@@ -11,9 +11,11 @@ use crate::cluster::program::{Program, tree};
 use crate::driver::{CONTROLLERS, RELEASE};
 
 const CTL: &str = "kubectl rds ";
-/// Commands that change something, need input or a pair, or do not end, and the plugin's own, which have
+/// Commands that change something, need input, a Linux server or a pair, are part of a loop, or do not end, and the plugin's own, which have
 /// their own tests.
-const NOT_RUN: [&str; 20] = [
+const NOT_RUN: [&str; 22] = [
+    "--from-pool",
+    "| grep",
     "finalize-upgrade",
     "page",
     "replace-controller",
