@@ -105,6 +105,7 @@ fn a_second_build_of_a_release_does_not_overwrite_its_tag() {
     shell(&work, &format!("{GIT} tag v{RELEASE}"));
     let (first, second) = (build(&work), build(&work));
     assert!(first.contains("Pushed: ") && second.contains("exists, and is kept"), "{first}\n{second}");
+    assert_eq!(work.read("calls").matches("helm push").count(), 1, "the release's chart was replaced");
     for error in ["503 Service Unavailable", "no route to host", "executable file not found in $PATH"] {
         fs::write(work.path("outage"), error).expect("a file");
         expect_refusal(&work.run(&work.path("tree/deploy/build"), &[REGISTRY]), "cannot tell whether");

@@ -1,7 +1,7 @@
-//! Two bare servers become a mirrored pair by the commands of docs/pair.md. Two pods and a QEMU guest write through the
-//! replacement of the ledger and of the SSH key, through a switch-over,
-//! and through the automatic takeover after a power cut. The recovery of dead nodes is on, and must not take the nodes' lost
-//! connections for a death. A claim that was deleted before both changes then comes back, and each acknowledged write is found.
+//! Two bare servers become a mirrored pair by the commands of docs/pair.md. Two pods and a QEMU guest write through the replacement
+//! of the ledger and of the SSH key, through a switch-over, and through the automatic takeover after a power cut. The recovery of dead
+//! nodes is on, and must not take the nodes' lost connections for a death. A claim that was deleted before all that then comes back,
+//! and each acknowledged write is found.
 //!
 //! It replaces the server and the installation, because the first copy of that server's large disk would take too long.
 
