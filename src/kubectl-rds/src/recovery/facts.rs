@@ -1,6 +1,7 @@
 //! What the controllers, the pools and Kubernetes have, and the refusals that both recoveries share.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -32,6 +33,20 @@ pub(super) struct Leave {
 impl Leave {
     pub(super) fn names(&self, volume: &str) -> bool {
         self.volumes.iter().any(|one| one == volume)
+    }
+}
+
+/// The error of a survey if there is no leader, and each pool that does not answer is a pair.
+#[derive(Debug)]
+pub(super) struct PairMayWait(String);
+
+impl fmt::Display for PairMayWait {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            formatter,
+            "{}. If both servers of the pair run, it waits for a leader: run `recover-ledger` with --pair-waits",
+            self.0
+        )
     }
 }
 
@@ -208,21 +223,19 @@ fn survey(kubectl: &Kubectl, status: &Report) -> Result<Vec<PoolSurvey>> {
     words.extend(leader.into_iter().flat_map(|one| ["--endpoint", &one.endpoint]));
     let reply: SurveyPoolsReply =
         kubectl.controller()?.ctl_within(SURVEY_LIMIT, &words).context("cannot examine the pools")?;
-    if let Some(PoolSurvey { name, problem, servers, .. }) =
-        reply.pools.iter().find(|pool| !pool.problem.is_empty())
-    {
-        let of_pair = match (servers.len() > 1, status.reply.leader_id) {
-            (false, _) => "",
-            (true, Some(_)) => ". If the pair has no primary, see `kubectl rds pair`",
-            (true, None) => {
-                ". If both servers of the pair run, it waits for a leader: run `recover-ledger` with --pair-waits"
-            }
-        };
-        bail!(
-            "pool {name} does not answer: {problem}. Start its server, and try again. If the pool is lost for good, remove it from the values, and delete the controllers' pods{of_pair}"
-        );
+    // A single server comes first, so that a pair cannot hide it.
+    let silent = reply.pools.iter().filter(|pool| !pool.problem.is_empty());
+    let Some(PoolSurvey { name, problem, servers, .. }) = silent.min_by_key(|pool| pool.servers.len()) else {
+        return Ok(reply.pools);
+    };
+    let advice = format!(
+        "pool {name} does not answer: {problem}. Start its server, and try again. If the pool is lost for good, remove it from the values, and delete the controllers' pods"
+    );
+    match (servers.len() > 1, status.reply.leader_id) {
+        (false, _) => bail!(advice),
+        (true, Some(_)) => bail!("{advice}. If the pair has no primary, see `kubectl rds pair`"),
+        (true, None) => bail!(PairMayWait(advice)),
     }
-    Ok(reply.pools)
 }
 
 fn has_failed(pod: &Pod) -> bool {

@@ -7,7 +7,7 @@ use clap::Args;
 use proto::problem::Code;
 use text::units;
 
-use super::facts::{Facts, Leave};
+use super::facts::{Facts, Leave, PairMayWait};
 use super::import::{self, Import, is_released};
 use super::order::{self, Order};
 use super::{Consent, REPEAT, UNCHANGED, is_upgrading, some};
@@ -41,9 +41,10 @@ pub(crate) struct Options {
 
 pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     let mut facts = Facts::gather(kubectl, &options.damaged).context(UNCHANGED)?;
-    // The pools are examined again before any of them is changed.
-    if !options.pair_waits || facts.status.reply.leader_id.is_some() {
-        facts.look_before_order(kubectl).context(UNCHANGED)?;
+    match facts.look_before_order(kubectl) {
+        // The pools are examined again before any of them is changed.
+        Err(error) if options.pair_waits && error.is::<PairMayWait>() => {}
+        looked => looked.context(UNCHANGED)?,
     }
     if facts.order.is_none() && !options.outdated && has_ended(&facts, COMMAND) {
         return import::end(kubectl, &facts.namespace);

@@ -57,13 +57,19 @@ fn a_replaced_controller_is_awaited_if_the_others_were_silent_only_at_first() {
     assert!(status == 0 && text.contains("controller-0 is a voter again"), "{text}");
 }
 
-#[test]
-fn a_pair_that_waits_for_a_leader_stops_a_recovery_only_without_the_flag() {
+/// One of three controllers has its ledger, so there is no leader.
+fn without_ledger() -> Cluster {
     let cluster = Cluster::new();
     let controller = json!({"env": [{"name": "RDS_CSI_RECOVERY_ORDER"}]});
     cluster
         .list("pods", json!([{"metadata": {"name": "controller-0"}, "spec": {"containers": [controller]}}]));
     cluster.replies("status", &[json!({"answers": [{"is_voter": true}, {}, {}]})]);
+    cluster
+}
+
+#[test]
+fn a_pair_that_waits_for_a_leader_stops_a_recovery_only_without_the_flag() {
+    let cluster = without_ledger();
     cluster.replies("survey", &[json!({"pools": [{"servers": ["a", "b"], "problem": "no route"}]})]);
     let (status, text) = cluster.run("recover-ledger --dry-run");
     assert!(status == 1 && text.contains("--pair-waits"), "{text}");
@@ -72,6 +78,19 @@ fn a_pair_that_waits_for_a_leader_stops_a_recovery_only_without_the_flag() {
 
     cluster.replies("status", &[json!({"answers": [{"is_voter": true}, {"is_voter": true}, {}]})]);
     assert!(cluster.run("recover-ledger --dry-run --pair-waits").1.contains("it is not lost"));
+}
+
+#[test]
+fn the_flag_for_a_pair_excuses_no_single_server() {
+    let cluster = without_ledger();
+    let pair = json!({"name": "mirror", "servers": ["a", "b"], "problem": "no primary"});
+    let single = json!({"name": "archive", "servers": ["c"], "problem": "no route"});
+    for pools in [json!([single]), json!([pair, single])] {
+        cluster.replies("survey", &[json!({"pools": pools})]);
+        let (status, text) = cluster.run("recover-ledger --yes --pair-waits");
+        assert!(status == 1 && text.contains("pool archive does not answer"), "{text}");
+        assert!(cluster.changes().is_empty(), "{:?}", cluster.changes());
+    }
 }
 
 #[test]
