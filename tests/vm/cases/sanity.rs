@@ -10,6 +10,8 @@ use tests::sanity::{self, PathCommands, Sanity};
 use tests::tools;
 use tests::vm::{Guest, NODES, NodeOptions, VmLab};
 
+use crate::volume::{Kind, Volume};
+
 /// The node's volume limit: low, as csi-sanity creates volumes until it is reached.
 const MAX_VOLUMES: u32 = 4;
 
@@ -45,6 +47,9 @@ async fn run(lab: &mut VmLab, access_type: &'static str, has_snapshots: bool) ->
     lab.restart_node(node, &NodeOptions { settings, flags: &[] }).await?;
     let guest = lab.guest(node)?;
     guest.run(&["mkdir", "-p", PATHS]).await?;
+    // csi-sanity repeats no call, and after the server's boot the leader may still pause between two logins.
+    let first = Volume::create(lab, &format!("before-sanity-{access_type}"), Kind::Block, &[]).await?;
+    first.delete(lab).await?;
     let before = traces(lab, &guest).await?;
     let directory = tempfile::tempdir().context("cannot create a directory")?;
     let controller = lab.cluster().controllers().into_iter().next().context("there is no controller")?;
