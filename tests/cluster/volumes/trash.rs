@@ -9,6 +9,7 @@ use csi_client::create;
 use lab::dev::ClusterBuilder;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use serde_json::{Value, json};
+use state_machine::CLUSTER_VERSION;
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
 use tests::kubernetes::{SimulatedApiServer, objects, watch_simulated};
@@ -184,6 +185,13 @@ async fn a_young_entry_gives_way_only_to_a_vms_state_and_then_stays_listed() -> 
 #[tokio::test(flavor = "multi_thread")]
 async fn routeros_keeps_a_volume_only_if_its_class_asks() -> Result<()> {
     Lab::run(async |lab| {
+        // A new cluster refuses the parameter until its leader has asked each member for its version.
+        eventually("the cluster version has risen", async || {
+            let version = lab.status(&lab.leader_name().await?).await?.cluster_version;
+            ensure!(version == CLUSTER_VERSION, "it is {version}");
+            Ok(())
+        })
+        .await?;
         let (csi, mut request) = (lab.csi("controller-1")?, create(VOLUME, MIB));
         request.parameters.insert("trashSeconds".into(), "7200".into());
         retry("create", || csi.create(request.clone())).await?;
