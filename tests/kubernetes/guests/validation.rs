@@ -1,6 +1,7 @@
 //! Runs those parts of `lab/validate-on-hardware.sh` that need KubeVirt or three nodes.
 
 use std::fs;
+use std::process::Command;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -8,7 +9,7 @@ use serde_json::json;
 use super::Site;
 use crate::cluster::Cluster;
 use crate::cluster::images;
-use crate::cluster::program::{built, tree};
+use crate::cluster::program::{run as run_command, tree};
 use crate::driver::objects;
 
 const PARTS: [&str; 6] = ["life-cycle", "snapshots", "migration", "hotplug", "removal", "leader"];
@@ -18,7 +19,10 @@ pub(super) async fn run(cluster: &Cluster, site: &mut Site) -> Result<()> {
     site.start_spare(cluster).await?;
     let directory = cluster.directory.join("images/guest");
     fs::create_dir_all(directory.join("root/disk"))?;
-    fs::copy(built("guests/disk.qcow2")?, directory.join("root/disk/disk.qcow2"))?;
+    // The script never looks into its guests, and adds eight disks as soon as QEMU runs. An emulated boot would take the node's only
+    // processor just then, so the disk is blank, and the guest waits in its firmware.
+    let blank = directory.join("root/disk/disk.qcow2");
+    run_command(Command::new("qemu-img").args(["create", "-f", "qcow2"]).arg(blank).arg("16M"))?;
     let disk = format!("{REPOSITORY}:1");
     let archive = images::archive_all(&directory, None, &[(disk.clone(), json!({}))])?;
     // The target of a migration asks for the containerDisk by its digest.
