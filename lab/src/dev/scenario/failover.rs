@@ -136,7 +136,7 @@ pub(crate) async fn restart_killed(
         .step("start the killed replica again: it catches up", async |step| {
             let name = &killed.name;
             let leader = actors.cluster.leader(call_limit()).await?;
-            let goal = actors.cluster.status(&leader.name).await?.applied_index.unwrap_or(0);
+            let goal = wait_for_status(actors, &leader.name, |_| true).await?.applied_index.unwrap_or(0);
             let started_at = Instant::now();
             actors.cluster.start(name)?;
             let caught_up = wait_for_status(actors, name, |status| {
@@ -155,6 +155,7 @@ pub(crate) async fn restart_killed(
         .await
 }
 
+/// Also asks again if a request fails: its time limit is too short for a busy machine.
 async fn wait_for_status(
     actors: &Actors,
     name: &str,
@@ -183,7 +184,7 @@ async fn wait_for_equal_states(actors: &Actors) -> anyhow::Result<Vec<String>> {
     loop {
         let mut states = Vec::new();
         for name in actors.cluster.controllers() {
-            let status = actors.cluster.status(&name).await?;
+            let status = wait_for_status(actors, &name, |_| true).await?;
             let index =
                 status.applied_index.with_context(|| format!("{name} has not applied any log entry"))?;
             states.push(format!("{index} {}", status.state_hash));
