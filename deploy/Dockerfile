@@ -2,7 +2,7 @@
 #
 # Debian 12's Docker 20.10 and Podman 4.3 have to read this file, so it has no here-documents, and names images in full.
 
-ARG RUST_VERSION=1.95
+ARG RUST_VERSION=1.100
 # The same Debian for building and running: the C library has to be no newer than where it runs.
 ARG DEBIAN=bookworm
 # Empty, or @ and a digest.

@@ -16,7 +16,7 @@ jobs:
   run:
     runs-on: ubuntu-24.04
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # For loop devices, mounts and network namespaces. --init reaps orphaned processes. /tmp is a volume, as the
       # container's overlayfs cannot hold the upper layer of another one.
       options: --privileged --init --volume /dev:/dev --volume /tmp
@@ -25,7 +25,7 @@ jobs:
         # The upgrade tests build the releases from the history.
         with: {persist-credentials: false, fetch-depth: 0}
       - uses: actions/setup-go@v5
-        with: {go-version: stable, cache: false}
+        with: {go-version: "1.27", cache: false}
       - uses: mamba-org/setup-micromamba@v2
         if: inputs.part != ''
         with: {micromamba-binary-path: /usr/local/bin/micromamba, init-shell: none}

@@ -27,7 +27,7 @@ jobs:
     runs-on: ubuntu-24.04
     # As in on-debian.yaml, for the gate.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --volume /dev:/dev --volume /tmp --volume /var/lib/containers
     environment: release
     env:
@@ -37,7 +37,7 @@ jobs:
       - uses: actions/checkout@v4
         with: {persist-credentials: false, fetch-depth: 0}
       - uses: actions/setup-go@v5
-        with: {go-version: stable, cache: false}
+        with: {go-version: "1.27", cache: false}
       - name: Install tools
         run: |
           git config --global --add safe.directory "$PWD"

@@ -19,6 +19,13 @@ pub fn program_of_release() -> Option<PathBuf> {
     file_of_release("rds-csi-of-package")
 }
 
+/// The directory of the programs that cargo builds with `test`, which is `DIRECTORY/build/PACKAGE/HASH/out/NAME`. `None` if the
+/// file is no test.
+pub fn programs_of(test: &Path) -> Option<&Path> {
+    let [_, out, _, _, build, programs] = *test.ancestors().collect::<Vec<_>>().first_chunk()?;
+    (out.ends_with("out") && build.ends_with("build")).then_some(programs)
+}
+
 /// Fails if a source file is newer than the program. Cargo writes the list of sources in make's format.
 pub fn ensure_current(program: &Path) -> Result<()> {
     let list = program.with_extension("d");
@@ -43,6 +50,14 @@ mod tests {
     use std::time::{Duration, SystemTime};
 
     use super::*;
+
+    #[test]
+    fn a_test_is_told_from_a_program() {
+        let test = std::env::current_exe().unwrap();
+        let programs = programs_of(&test).expect("cargo has another layout");
+        assert!(programs.join(".cargo-lock").is_file(), "{}", programs.display());
+        assert_eq!(programs_of(&programs.join("rds-csi")), None);
+    }
 
     #[test]
     fn a_program_that_is_older_than_a_source_is_refused() {

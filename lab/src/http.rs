@@ -59,7 +59,7 @@ impl Connection {
         let cannot_read = || format!("cannot read {}", authority.display());
         let certificate = CertificateDer::from_pem_file(authority).with_context(cannot_read)?;
         roots.add(certificate).with_context(cannot_read)?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = tls::provider();
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)

@@ -150,7 +150,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("simulator.toml");
         let missing = read_settings(&path).unwrap_err();
-        assert!(matches!(&missing, Failure::Usage(mistakes) if mistakes[0].contains("simulator.toml")));
+        std::assert_matches!(&missing, Failure::Usage(mistakes) if mistakes[0].contains("simulator.toml"));
 
         let text = "listen = '127.0.0.1:0'\nauthorized_keys = []\npools = []\n\
                     exporter = { kind = 'nvmet', listen = '0.0.0.0' }\n";

@@ -113,17 +113,17 @@ mod tests {
 
         let mut longer = bytes.clone();
         longer.push(0);
-        assert!(matches!(decode::<u64>("a number", &longer, 64, path), Err(StorageError::Damaged { .. })));
+        std::assert_matches!(decode::<u64>("a number", &longer, 64, path), Err(StorageError::Damaged { .. }));
         let mut newer = bytes.clone();
         newer[0] = 1;
-        assert!(matches!(decode::<u64>("a number", &newer, 64, path), Err(StorageError::Damaged { .. })));
-        assert!(matches!(
+        std::assert_matches!(decode::<u64>("a number", &newer, 64, path), Err(StorageError::Damaged { .. }));
+        std::assert_matches!(
             decode::<u64>("a number", &bytes[..5], 64, path),
             Err(StorageError::Damaged { .. })
-        ));
-        assert!(matches!(
+        );
+        std::assert_matches!(
             encode("a text", &"x".repeat(64), 64),
             Err(StorageError::TooLarge { size_bytes: 76, limit_bytes: 64, .. })
-        ));
+        );
     }
 }

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rand::Rng;
+use rand::RngExt;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -249,7 +249,7 @@ mod tests {
         identity.set_cluster_id(cluster).unwrap();
         identity.set_cluster_id(cluster).unwrap();
         let refused = identity.set_cluster_id(Uuid::from_u128(10));
-        assert!(matches!(refused, Err(StorageError::OtherCluster { .. })));
+        std::assert_matches!(refused, Err(StorageError::OtherCluster { .. }));
         let again = Identity::read(&path, &lock).unwrap().unwrap();
         assert_eq!((again.replica_id, again.cluster_id, again.removed), (id, Some(cluster), false));
 

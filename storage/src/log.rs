@@ -24,7 +24,7 @@ use crate::format::{MAX_ENTRY_BYTES, encode};
 use crate::identity::Identity;
 use crate::recover::{Mirror, Recovered, recover};
 use crate::types::{
-    LogEntry, LogId, Membership, Proposal, ReplicaNode, StoredMembership, TypeConfig, Vote, vote_needs_sync,
+    LogEntry, LogId, Membership, Proposal, StoredMembership, TypeConfig, Vote, vote_needs_sync,
 };
 use crate::writer::{LogStats, Operation, QUEUE_OPERATIONS, Shared, Slot, Writer};
 
@@ -42,7 +42,7 @@ pub fn check_entry_size(entry: &Entry) -> Result<(), StorageError> {
 
 /// Checks that `membership` fits into the log, as [`check_entry_size`].
 pub fn check_membership_size(membership: Membership) -> Result<(), StorageError> {
-    let payload = EntryPayload::<Proposal, u64, ReplicaNode>::Membership(membership);
+    let payload = EntryPayload::<Proposal, Membership>::Membership(membership);
     encode("a membership", &payload, MAX_ENTRY_BYTES - ENTRY_OVERHEAD_BYTES).map(drop)
 }
 

@@ -223,12 +223,26 @@ impl RaftSnapshotBuilder<TypeConfig> for MachineStore {
 
 /// The SHA-256 of the encoded state.
 pub fn hash_of(state: &State) -> [u8; 32] {
-    let mut hasher = Sha256::new();
+    /// Hashes what is written, so the encoded state is never in memory as a whole.
+    struct Hasher(Sha256);
+
+    impl io::Write for Hasher {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.0.update(bytes);
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    let mut hasher = Hasher(Sha256::new());
     bincode::DefaultOptions::new()
         .with_fixint_encoding()
         .serialize_into(&mut hasher, state)
         .expect("a state can always be encoded, and hashing cannot fail");
-    hasher.finalize().into()
+    hasher.0.finalize().into()
 }
 
 /// Runs `work` on a thread that may block.

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use common::{append, apply, largest, log_id, register, vote};
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftSnapshotBuilder};
-use rand::Rng;
+use rand::RngExt;
 use rustix::io::Errno;
 use rustix::ioctl;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};

@@ -180,10 +180,10 @@ async fn entries_that_arrive_together_share_a_sync() {
 async fn a_directory_belongs_to_one_store_at_a_time() {
     let dir = tempdir().unwrap();
     let store = open(dir.path());
-    assert!(matches!(Store::open(dir.path()), Err(StorageError::Locked { .. })));
+    std::assert_matches!(Store::open(dir.path()), Err(StorageError::Locked { .. }));
     let Store { log, machine, identity, .. } = store;
     drop((log, identity));
-    assert!(matches!(Store::open(dir.path()), Err(StorageError::Locked { .. })));
+    std::assert_matches!(Store::open(dir.path()), Err(StorageError::Locked { .. }));
     drop(machine);
     open(dir.path());
 }

@@ -36,7 +36,7 @@ impl Disk {
     /// The volume of the disk's file, whatever the slot is called.
     fn volume(&self) -> &str {
         let name = self.file_path.rsplit('/').next().unwrap_or_default();
-        name.strip_suffix(".img").unwrap_or(name)
+        name.trim_suffix(".img")
     }
 }
 

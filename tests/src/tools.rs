@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use lab::freshness::{ensure_current, file_of_release, program_of_release};
+use lab::freshness::{ensure_current, file_of_release, program_of_release, programs_of};
 
 /// The solution if a program is missing. Tests never skip it.
 const REMEDY: &str = "run tests/all, which builds it";
@@ -54,8 +54,7 @@ pub fn vm_agent() -> Result<PathBuf> {
 
 fn built(name: &str) -> Result<PathBuf> {
     let test = std::env::current_exe().context("cannot find this test's own file")?;
-    // Tests are in the subdirectory `deps` of the programs' directory.
-    let directory = test.parent().and_then(Path::parent).context("this test is not in a target directory")?;
+    let directory = programs_of(&test).context("this test is not in a target directory")?;
     current(directory.join(name))
 }
 

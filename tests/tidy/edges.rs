@@ -32,7 +32,6 @@ const fn row_with_tests(
 /// ARCHITECTURE.md describes the packages.
 const TABLE: &[Row] = &[
     row("planted", &[]),
-    row("base2histogram", &[]),
     row("proto", &[]),
     // The tests of every package may use it.
     row("testkit", &[]),
@@ -279,18 +278,6 @@ fn a_changed_rule_of_the_ledger_rebuilds_neither_node_nor_server() {
 #[test]
 fn openraft_sled_and_the_kubernetes_client_are_restricted() {
     expect_none("dependencies on restricted crates", &restricted_crates(&packages(&root())));
-}
-
-/// Cargo only warns if openraft needs another version than the replacement has.
-#[test]
-fn openraft_uses_the_replacement_of_its_histograms() {
-    let lock = fs::read_to_string(root().join("Cargo.lock")).expect("readable");
-    let entries: Vec<_> =
-        lock.split("\n\n").filter(|entry| entry.contains("name = \"base2histogram\"")).collect();
-    assert!(
-        matches!(entries[..], [entry] if !entry.contains("source = ")),
-        "see storage/base2histogram: {entries:?}"
-    );
 }
 
 /// Creates a workspace with these packages: name and dependency tables of the manifest.

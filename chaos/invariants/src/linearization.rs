@@ -296,7 +296,7 @@ fn is_within(less: &Used, more: &Used) -> bool {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 
@@ -428,7 +428,7 @@ mod tests {
         }
         assert!(is_linearizable(&[calls.clone(), vec![call(1_000, 1_001, read(&["a", "b"]))]].concat()));
         calls.push(call(1_000, 1_001, read(&["c"])));
-        assert!(matches!(after_creation(&calls), Verdict::Broken { .. }));
+        std::assert_matches!(after_creation(&calls), Verdict::Broken { .. });
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
-use rand::Rng;
+use rand::RngExt;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::appliance::ApplianceKind;

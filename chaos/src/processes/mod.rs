@@ -38,7 +38,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueEnum};
 use commands::termination;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, timeout};
 use tokio_util::sync::CancellationToken;

@@ -305,12 +305,11 @@ async fn send(handle: &Handle, channel: ChannelId, stdout: Vec<u8>, stderr: Vec<
 
 /// The SSH settings: authentication with public keys only.
 pub(crate) fn ssh_config(host_key: russh::keys::PrivateKey) -> server::Config {
-    server::Config {
-        methods: MethodSet::from([MethodKind::PublicKey].as_slice()),
-        keys: vec![host_key],
-        // A simulator needs no protection against guessing.
-        auth_rejection_time: Duration::from_millis(1),
-        auth_rejection_time_initial: Some(Duration::ZERO),
-        ..server::Config::default()
-    }
+    let mut config = server::Config::default();
+    config.methods = MethodSet::from([MethodKind::PublicKey].as_slice());
+    config.keys = vec![host_key];
+    // A simulator needs no protection against guessing.
+    config.auth_rejection_time = Duration::from_millis(1);
+    config.auth_rejection_time_initial = Some(Duration::ZERO);
+    config
 }

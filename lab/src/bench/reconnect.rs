@@ -9,7 +9,7 @@ use anyhow::Context;
 use clap::Args;
 use commands::output::print;
 use commands::table::Table;
-use rand::Rng;
+use rand::RngExt;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 

@@ -12,7 +12,7 @@ use backend::SnapshotSpec;
 use clap::{Args, value_parser};
 use commands::output::print;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use storage_server::{Change, ServerConfig};
 use tokio_util::sync::CancellationToken;
 

@@ -25,7 +25,7 @@ use super::layout::{Appliance, Fabric, Layout, LayoutOptions, SIMULATOR, STORAGE
 use super::process::Process;
 use super::readiness::Probe;
 use super::servers::{self, Server};
-use crate::freshness::{ensure_current, program_of_release};
+use crate::freshness::{ensure_current, program_of_release, programs_of};
 use crate::http;
 use crate::simulator::SimulatedLatencies;
 
@@ -35,8 +35,6 @@ const READY_POLL_INTERVAL_MS: u64 = 20;
 const STOP_TIMEOUT_MS: u64 = 10_000;
 /// The program's file name, as cargo builds it.
 const BINARY: &str = "rds-csi";
-/// The directory in which cargo puts test programs.
-const TESTS: &str = "deps";
 
 /// The options of a cluster.
 #[derive(Debug, Clone, Default)]
@@ -306,18 +304,14 @@ fn lock(directory: &Path) -> anyhow::Result<File> {
 /// This program, or in a test the one that cargo built beside it.
 fn find_binary() -> anyhow::Result<PathBuf> {
     let current = std::env::current_exe().context("cannot find this program's own file")?;
-    // A test is `<target>/<profile>/deps/<test>-<hash>`. Anything else is the program, which may have been
-    // renamed.
-    if current.parent().and_then(Path::file_name).is_none_or(|directory| directory != TESTS) {
+    // The program may have been renamed.
+    let Some(binary) = programs_of(&current).map(|directory| directory.join(BINARY)) else {
         return Ok(current);
+    };
+    if !binary.is_file() {
+        bail!("cannot find {BINARY} for {}; build it first: cargo build --workspace", current.display());
     }
-    let beside = current.parent().and_then(Path::parent).map(|directory| directory.join(BINARY));
-    match beside {
-        Some(binary) if binary.is_file() => ensure_current(&binary).map(|()| binary),
-        Some(_) | None => {
-            bail!("cannot find {BINARY} for {}; build it first: cargo build --workspace", current.display())
-        }
-    }
+    ensure_current(&binary).map(|()| binary)
 }
 
 fn processes(layout: &Layout, binary: &Path, of_controllers: &Path, log_filter: &str) -> Vec<Process> {

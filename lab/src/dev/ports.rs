@@ -7,7 +7,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
 
-use rand::Rng;
+use rand::RngExt;
 
 /// Linux uses ports from 32768 upwards for outgoing connections.
 const PORTS: Range<u16> = 20_000..30_000;

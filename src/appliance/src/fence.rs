@@ -139,7 +139,7 @@ mod tests {
     #[test]
     fn numbers_increase_within_a_term_and_stay_below_the_next_term() {
         let issuer = FenceIssuer::default();
-        assert!(matches!(issuer.next(), Err(BackendError::Rejected { .. })));
+        std::assert_matches!(issuer.next(), Err(BackendError::Rejected { .. }));
         issuer.begin(7, FenceNumber::of_term(7).unwrap()).unwrap();
         let first = issuer.next().unwrap();
         let second = issuer.next().unwrap();
@@ -163,7 +163,7 @@ mod tests {
     fn the_issuer_never_overflows_into_the_next_term() {
         let issuer = FenceIssuer::default();
         issuer.begin(7, FenceNumber::from_raw(FenceNumber::of_term(8).unwrap().raw() - 1)).unwrap();
-        assert!(matches!(issuer.next(), Err(BackendError::Rejected { .. })));
+        std::assert_matches!(issuer.next(), Err(BackendError::Rejected { .. }));
     }
 
     #[test]

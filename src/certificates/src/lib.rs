@@ -205,6 +205,7 @@ mod tests {
         let certificate = CertificateDer::from_pem_file(path).unwrap();
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(authority).unwrap()).unwrap();
+        #[expect(deprecated, reason = "the driver verifies with this provider")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier =
             WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build().unwrap();

@@ -325,9 +325,7 @@ mod tests {
             assert_eq!(parse(&map), Err(RequestError::required(field.as_str())));
             for bad in [" ", "a;b", "-1", "\0"] {
                 map.insert(key.to_owned(), bad.to_owned());
-                assert!(
-                    matches!(parse(&map), Err(RequestError::Invalid { field: found, .. }) if found == field)
-                );
+                std::assert_matches!(parse(&map), Err(RequestError::Invalid { field: found, .. }) if found == field);
             }
         }
     }

@@ -172,16 +172,16 @@ impl Value {
     /// Returns the invalid part of `value`, if there is one.
     fn check<'a>(&self, value: &'a str) -> Result<(), &'a str> {
         match self {
-            Self::None => value.is_empty().then_some(()).ok_or(value),
+            Self::None => value.is_empty().ok_or(value),
             Self::Number => {
                 let is_number = value.starts_with(|c: char| c.is_ascii_digit())
                     && value.chars().all(|c| c.is_ascii_alphanumeric() || c == '.');
-                is_number.then_some(()).ok_or(value)
+                is_number.ok_or(value)
             }
             Self::Names(names) => {
                 let is_listed = |part: &str| {
                     let name = part.split('=').next().unwrap_or_default();
-                    names.contains(&name.strip_prefix('^').unwrap_or(name))
+                    names.contains(&name.trim_prefix('^'))
                 };
                 value.split(',').find(|part| !is_listed(part)).map_or(Ok(()), Err)
             }

@@ -173,7 +173,7 @@ mod tests {
         // Like a killed process, a listener of the standard library does not remove its file.
         drop(std::os::unix::net::UnixListener::bind(path.as_path()).unwrap());
         let socket = Socket::bind(&path).await.unwrap();
-        assert!(matches!(Socket::bind(&path).await, Err(SocketError::InUse { .. })));
+        std::assert_matches!(Socket::bind(&path).await, Err(SocketError::InUse { .. }));
         assert!(UnixStream::connect(path.as_path()).await.is_ok());
         drop(socket);
     }
@@ -183,12 +183,12 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = path_in(&directory);
         fs::write(path.as_path(), "data").unwrap();
-        assert!(matches!(Socket::bind(&path).await, Err(SocketError::NotASocket { .. })));
+        std::assert_matches!(Socket::bind(&path).await, Err(SocketError::NotASocket { .. }));
         assert_eq!(fs::read_to_string(path.as_path()).unwrap(), "data");
 
         let link = SocketPath::parse(&format!("{}/link.sock", directory.path().display())).unwrap();
         std::os::unix::fs::symlink(path.as_path(), link.as_path()).unwrap();
-        assert!(matches!(Socket::bind(&link).await, Err(SocketError::NotASocket { .. })));
+        std::assert_matches!(Socket::bind(&link).await, Err(SocketError::NotASocket { .. }));
     }
 
     #[tokio::test]

@@ -386,9 +386,7 @@ mod tests {
         let arguments = parse(&["--endpoint", "a:1,b:2", "volume", "pvc-1", "-o", "json", "--deadline", "3"]);
         assert_eq!(arguments.endpoint, ["a:1", "b:2"]);
         assert_eq!((arguments.output, arguments.deadline), (OutputFormat::Json, 3));
-        assert!(
-            matches!(arguments.action, Action::View(View::Volume { id, history: false, .. }) if id == "pvc-1")
-        );
+        std::assert_matches!(arguments.action, Action::View(View::Volume { id, history: false, .. }) if id == "pvc-1");
     }
 
     #[test]
@@ -434,11 +432,11 @@ mod tests {
 
     #[test]
     fn replicas_without_an_action_is_accepted() {
-        assert!(matches!(parse(&["replicas"]).action, Action::Replicas { action: None }));
+        std::assert_matches!(parse(&["replicas"]).action, Action::Replicas { action: None });
         let arguments = parse(&["replicas", "replace", "7"]);
-        assert!(matches!(
+        std::assert_matches!(
             arguments.action,
             Action::Replicas { action: Some(ReplicaAction::Replace { member }) } if member == "7"
-        ));
+        );
     }
 }

@@ -157,7 +157,7 @@ fn deadline_for(file: &[u8], given: Duration) -> Duration {
 }
 
 fn last_line(file: &[u8]) -> &[u8] {
-    let text = file.strip_suffix(b"\n").unwrap_or(file);
+    let text = file.trim_suffix(b"\n");
     text.rsplit(|byte| *byte == b'\n').next().unwrap_or_default()
 }
 

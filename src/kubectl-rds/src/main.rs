@@ -205,7 +205,7 @@ mod tests {
         let line =
             "kubectl-rds volumes --context other -o json --kubeconfig=file".split(' ').map(str::to_owned);
         let Arguments { kubectl, action } = Arguments::parse_from(own_flags_first(line));
-        assert!(matches!(action, Action::Ctl(words) if words == ["volumes", "-o", "json"]));
+        std::assert_matches!(action, Action::Ctl(words) if words == ["volumes", "-o", "json"]);
         assert_eq!(Vec::from_iter(kubectl.command().get_args()), ["--kubeconfig=file", "--context=other"]);
     }
 

@@ -74,7 +74,7 @@ mod tests {
             Ok(())
         };
         let first = pending.with_timeout(20, "look at", path, hangs).await;
-        assert!(matches!(first, Err(DeviceError::TimedOut { limit_ms: 20, .. })));
+        std::assert_matches!(first, Err(DeviceError::TimedOut { limit_ms: 20, .. }));
         let second = pending.with_timeout(60_000, "look at", path, || Ok(())).await;
         assert!(matches!(second, Err(DeviceError::TimedOut { .. })), "a second thread was started");
         pending.with_timeout(60_000, "look at", Path::new("/other"), || Ok(())).await.unwrap();

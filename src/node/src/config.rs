@@ -403,7 +403,7 @@ impl FabricConfig {
                 Some(FabricSettings::Loop { directory: backing_directory.clone(), exclusive: *exclusive })
             }
             Self::Nvme { nqn_prefix, host_id: id, sysfs, proc, dev } => {
-                let prefix = Nqn::parse(nqn_prefix.strip_suffix(':').unwrap_or(nqn_prefix));
+                let prefix = Nqn::parse(nqn_prefix.trim_suffix(':'));
                 let prefix = prefix.map_err(|error| error.to_string());
                 let prefix = mistakes.take("fabric.nqn_prefix", prefix);
                 let not_a_uuid = |error| format!("is not a UUID: {error}");
@@ -581,7 +581,7 @@ mod tests {
         assert_eq!(settings.host_nqn.as_str(), "nqn.2014-08.org.example:a");
         assert_eq!(settings.roots.dev, PathBuf::from("/dev"));
         let without_colon = nvme("nqn_prefix = 'nqn.2000-02.com.mikrotik'").check().unwrap().fabric;
-        assert!(matches!(without_colon, FabricSettings::Nvme(other) if other.prefix == settings.prefix));
+        std::assert_matches!(without_colon, FabricSettings::Nvme(other) if other.prefix == settings.prefix);
         let wrong = r#"
             nqn_prefix = "mikrotik:"
             host_id = "7"

@@ -40,6 +40,7 @@ impl Arguments {
         logging::start(&self.logging, if is_interactive { "warn" } else { "info" })
             .map_err(|mistake| Failure::Usage(vec![mistake]))?;
         // Fails only if a provider is installed already.
+        #[expect(deprecated, reason = "see `tls::provider`")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()

@@ -160,7 +160,7 @@ impl Settings {
             snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES as u64,
             install_snapshot_timeout: INSTALL_SNAPSHOT_TIMEOUT_MS,
             max_payload_entries: MAX_ENTRIES_PER_APPEND,
-            backoff: BACKOFF.to_owned(),
+            backoff: Some(BACKOFF.to_owned()),
             ..Config::default()
         };
         config.validate().map(Arc::new).map_err(|error| error.to_string())

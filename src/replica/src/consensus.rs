@@ -69,23 +69,9 @@ impl<C: ReplicaTypes> Consensus<C> {
         (self.raft)().runtime_config().elect(allowed);
     }
 
-    /// openraft checks no timers until the result is dropped.
-    pub(crate) fn pause_timers(&self) -> PausedTimers<'_, C> {
-        (self.raft)().runtime_config().tick(false);
-        PausedTimers(self)
-    }
-
     /// Stops openraft; does nothing if it has ended.
     pub(crate) async fn shut_down(&self) -> Result<(), Fatal<C>> {
         self.call(|raft| async move { raft.shutdown().await.map_err(|_| Fatal::Panicked) }).await
-    }
-}
-
-pub(crate) struct PausedTimers<'a, C: ReplicaTypes>(&'a Consensus<C>);
-
-impl<C: ReplicaTypes> Drop for PausedTimers<'_, C> {
-    fn drop(&mut self) {
-        (self.0.raft)().runtime_config().tick(true);
     }
 }
 

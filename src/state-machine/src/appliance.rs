@@ -185,7 +185,7 @@ mod tests {
         let first = create_on(&mut ledger, V, "fast", None).generation();
         let generation = create_on(&mut ledger, V, "large", None).generation();
         let late = ledger.apply(Command::SlotWasFree { volume: volume(V), generation: first });
-        assert!(matches!(late.refusal(), Refusal::StaleOperation { .. }));
+        std::assert_matches!(late.refusal(), Refusal::StaleOperation { .. });
 
         ledger.apply(Command::SlotWasFree { volume: volume(V), generation });
         for _ in ["being created", "ready"] {
@@ -213,7 +213,7 @@ mod tests {
             volumes: [volume(V), volume(W)].into(),
             reserved_percent: None,
         };
-        assert!(matches!(ledger.apply(across).refusal(), Refusal::GroupAcrossPools { .. }));
+        std::assert_matches!(ledger.apply(across).refusal(), Refusal::GroupAcrossPools { .. });
         ledger.apply(Command::CreateSnapshot { id, volumes: [volume(W)].into(), reserved_percent: None });
         assert_eq!(plan(&ledger.state)[0].appliance(), &name("fast"));
     }
@@ -228,10 +228,10 @@ mod tests {
         };
         let forget = || Command::ForgetAppliance { appliance: name("fast") };
         ledger.apply(record("fast"));
-        assert!(matches!(ledger.apply(record("twin")).refusal(), Refusal::PoolHasName { .. }));
+        std::assert_matches!(ledger.apply(record("twin")).refusal(), Refusal::PoolHasName { .. });
 
         create_on(&mut ledger, V, "fast", None);
-        assert!(matches!(ledger.apply(forget()).refusal(), Refusal::ApplianceInUse { .. }));
+        std::assert_matches!(ledger.apply(forget()).refusal(), Refusal::ApplianceInUse { .. });
         ledger.apply(Command::DeleteVolume { volume: volume(V), claim: None });
         assert_eq!(
             [forget(), record("twin")].map(|command| ledger.apply(command)),

@@ -65,7 +65,7 @@ mod tests {
     #[test]
     fn a_replica_of_a_release_meets_none_of_the_fields() {
         let mut ledger = used_by_a_vm(TRASH_VERSION - 1);
-        assert!(matches!(ledger.apply(deletion()), Response::Refused(Refusal::VersionTooLow { .. })));
+        std::assert_matches!(ledger.apply(deletion()), Response::Refused(Refusal::VersionTooLow { .. }));
         assert!(!ledger.volume().has_trash_fields());
     }
 }

@@ -84,7 +84,7 @@ pub fn without(json: &[u8], is_unused: fn(&str, &str) -> bool, max_bytes: usize)
                 key = std::str::from_utf8(name).ok()?;
                 if is_unused(parents.last().copied()?, key) {
                     let end = value.get(ValueEnd::default().find(value)?..)?;
-                    rest = end.strip_prefix(b",").unwrap_or(end).trim_ascii_start();
+                    rest = end.trim_prefix(b",").trim_ascii_start();
                     continue;
                 }
             }

@@ -185,7 +185,13 @@ impl Configs {
     }
 }
 
-fn provider() -> Arc<CryptoProvider> {
+/// The algorithms of all connections with TLS.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but rustls' other provider is a large build of C"
+)]
+#[must_use]
+pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 

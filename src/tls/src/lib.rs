@@ -17,6 +17,6 @@ mod peer_certificates;
 mod reload;
 
 pub use connection::{Caller, Connection, Remote};
-pub use files::{Files, OwnFiles, TlsError};
+pub use files::{Files, OwnFiles, TlsError, provider};
 pub use incoming::{ClientCertificates, client_address};
 pub use reload::{Expiry, REREAD_INTERVAL, Tls};

@@ -98,7 +98,7 @@ async fn connect(
 ) -> std::io::Result<TlsStream<TcpStream>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = tls::provider();
     let builder =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
     let mut config = builder.with_root_certificates(roots).with_client_cert_resolver(asked);
@@ -212,7 +212,7 @@ async fn own_connection(
     let OwnFiles { cert, key } = certificates.files().own.unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(certificates.issuer.certificate().der().clone()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = tls::provider();
     let builder =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
     let chain = vec![CertificateDer::from_pem_file(cert).unwrap()];
@@ -235,10 +235,10 @@ async fn only_a_server_needs_a_certificate() {
     let tls = Tls::follow(Files { own: None, ..certificates.files() }).unwrap();
     assert_eq!(tls.expiry().own, None);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    assert!(matches!(
+    std::assert_matches!(
         tls.incoming(listener, ClientCertificates::Optional, MAX_UNAUTHENTICATED).err(),
         Some(TlsError::NoServer)
-    ));
+    );
 }
 
 #[tokio::test]

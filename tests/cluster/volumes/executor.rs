@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use csi_client::{Csi, create};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tests::Lab;
 use tests::requests::{MIB, retry};
 use tokio::task::JoinSet;

@@ -35,7 +35,7 @@ impl KubeVirt {
         let objects = cluster.directory.join("kubevirt.json");
         std::fs::write(&objects, run(&mut Command::new(built("kubevirt-objects")?))?)?;
         cluster.apply_file(&objects)?;
-        cluster.kubectl(&["wait", "--for=condition=Established", "crd", "--all", "--timeout=60s"])?;
+        cluster.wait_for_crds()?;
         cluster.kubectl(&["label", "node", "--all", SCHEDULABLE])?;
         // Without emulation, a VM needs the device plugins of virt-handler.
         let settings = json!({"apiVersion": "kubevirt.io/v1", "kind": "KubeVirt",

@@ -150,6 +150,17 @@ impl Cluster {
         run(self.kubectl_command()?.args(arguments))
     }
 
+    /// Waits until all CRDs are served. `kubectl wait` fails at once for a new one that has no conditions yet.
+    pub(crate) fn wait_for_crds(&self) -> Result<()> {
+        let give_up = Instant::now() + Duration::from_secs(60);
+        loop {
+            match self.kubectl(&["wait", "--for=condition=Established", "crd", "--all", WAIT]) {
+                Err(_) if Instant::now() < give_up => thread::sleep(Duration::from_secs(1)),
+                result => return result.map(drop),
+            }
+        }
+    }
+
     /// Runs kubectl in the namespace of claims and pods.
     pub(crate) fn in_namespace(&self, arguments: &[&str]) -> Result<String> {
         self.kubectl(&[&["--namespace", NAMESPACE], arguments].concat())

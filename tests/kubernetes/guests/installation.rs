@@ -104,7 +104,7 @@ fn install_operator(cluster: &Cluster, namespace: &str, printer: &mut Command) -
         deployment["spec"]["template"]["spec"]["nodeSelector"] = first_node();
     }
     cluster.apply(objects)?;
-    cluster.kubectl(&["wait", "--for=condition=Established", "crd", "--all", WAIT]).map(drop)
+    cluster.wait_for_crds()
 }
 
 /// An archive of images that all have these programs.

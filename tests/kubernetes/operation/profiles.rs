@@ -18,7 +18,7 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
                  "versions": [{"name": "v1beta1", "served": true, "storage": true, "schema": schema}],
                  "names": {"plural": "storageprofiles", "kind": "StorageProfile"}},
     })])?;
-    cluster.kubectl(&["wait", "--for=condition=Established", "crd", CRD, "--timeout=60s"])?;
+    cluster.wait_for_crds()?;
     cluster.upgrade_with_same_values(&driver::chart())?;
 
     // CDI creates the profiles after the classes, so the first attempt can be too early.

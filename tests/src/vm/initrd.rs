@@ -103,7 +103,7 @@ pub(super) fn write_with(
     let order: String = modules.iter().map(|module| format!("{}\n", module.name)).collect();
     archive.add("modules/order", order.as_bytes());
     for file in files {
-        let name = file.strip_prefix(&server_root).unwrap_or(&file).display().to_string();
+        let name = file.trim_prefix(&server_root).display().to_string();
         archive.add(name.trim_start_matches('/'), &read(&file)?);
     }
     fs::write(path, archive.finish()).with_context(|| format!("cannot write {}", path.display()))

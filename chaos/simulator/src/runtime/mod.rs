@@ -233,6 +233,14 @@ impl openraft::Instant for SimInstant {
     fn now() -> Self {
         Self::now()
     }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_add(duration.as_nanos().try_into().ok()?).map(Self)
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_sub(duration.as_nanos().try_into().ok()?).map(Self)
+    }
 }
 
 impl Add<Duration> for SimInstant {

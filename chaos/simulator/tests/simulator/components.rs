@@ -51,7 +51,7 @@ fn a_broken_watch_shows_an_unknown_state() {
     kubernetes.start_vm(&volume(), &node("a"));
     kubernetes.set_vm_running(&volume());
     kubernetes.break_watches(0);
-    assert!(matches!(second(&kubernetes), SecondNode::Unknown { .. }));
+    std::assert_matches!(second(&kubernetes), SecondNode::Unknown { .. });
     kubernetes.repair_watches(0);
     assert_eq!(second(&kubernetes), SecondNode::DoesNotMigrate);
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use csi_client::{Context, CreateOptions, Csi, Volume, block, create, rwx_block, with_timeout};
 use proto::operator::v1::GetVolumeRequest;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};

@@ -1,6 +1,6 @@
 //! A pod with a single-node volume. Another node may get the volume only after the first one is detached.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use uuid::Uuid;
 

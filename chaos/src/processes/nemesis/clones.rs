@@ -13,7 +13,7 @@ use invariants::history::Installed;
 use proto::leader::v1::SightsRequest;
 use proto::leader::v1::leader_client::LeaderClient;
 use proto::leader::v1::node_sight::Sight;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::{Instant, sleep, timeout};
 use toml::Value;
 use tonic::transport::Endpoint;

@@ -45,7 +45,7 @@ impl Nemesis {
     /// Exchanges the directories of two replicas, and restores them later.
     pub(super) async fn swap_directories(&mut self) -> Result<Vec<FaultOutcome>> {
         let names: Vec<_> = self.lab.endpoints.controllers();
-        let chosen: Vec<_> = names.choose_multiple(&mut self.random, 2).cloned().collect();
+        let chosen: Vec<_> = names.sample(&mut self.random, 2).cloned().collect();
         let [one, other] = &chosen[..] else { return Ok(self.skipped("two controllers")) };
         let hit_leader = self.is_leader(one) || self.is_leader(other);
         self.exchange(one, other)?;

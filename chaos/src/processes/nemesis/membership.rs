@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use csi_client::with_timeout;
 use proto::operator::v1::{ReplaceReplicaRequest, StatusReply};
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::{Instant, sleep};
 
 use super::{FaultOutcome, Nemesis, POLL};

@@ -2,7 +2,7 @@
 //! outside.
 
 use anyhow::{Context, Result};
-use rand::Rng;
+use rand::RngExt;
 
 use super::kinds::Cut;
 use super::{FaultOutcome, Nemesis};

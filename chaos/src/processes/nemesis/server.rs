@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use invariants::history::Installed;
 use lab::dev::STORAGE_SERVER;
-use rand::Rng;
+use rand::RngExt;
 use tests::server::{self, HungDisk};
 use tokio::time::{Instant, sleep};
 

@@ -9,7 +9,7 @@ use anyhow::Context;
 use certificates::{Authority, Owner};
 use proto::node::v1::node_gateway_client::NodeGatewayClient;
 use proto::node::v1::{NodeReport, RegisterRequest, VolumeReport};
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;

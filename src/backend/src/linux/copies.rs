@@ -172,7 +172,7 @@ mod tests {
                 None,
             )
         };
-        assert!(matches!(of(group.member(0)), Change::RemoveMember(_)));
-        assert!(matches!(of(group), Change::RemoveSnapshot(_)));
+        std::assert_matches!(of(group.member(0)), Change::RemoveMember(_));
+        std::assert_matches!(of(group), Change::RemoveSnapshot(_));
     }
 }

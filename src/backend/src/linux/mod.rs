@@ -349,7 +349,7 @@ impl Volumes for LinuxServer {
     ) -> Result<(), BackendError> {
         let check = || {
             let needed = || BackendError::conflict(format!("{volume} is needed again; it was not removed"));
-            is_unneeded().then_some(()).ok_or_else(needed)
+            is_unneeded().ok_or_else(needed)
         };
         self.change_if(trash::removal(volume, directory, Keeping::default()), check).await
     }
@@ -398,7 +398,7 @@ impl Volumes for LinuxServer {
 impl AttachmentExports for LinuxServer {
     async fn probe(&self) -> Result<(), BackendError> {
         let found = self.ask(self.client.clone().get_capabilities(GetCapabilitiesRequest {})).await?;
-        found.cuts.then_some(()).ok_or_else(|| BackendError::rejected("it cannot cut attachments"))
+        found.cuts.ok_or_else(|| BackendError::rejected("it cannot cut attachments"))
     }
 
     async fn attach(&self, spec: &DiskSpec, export: &ExportSpec) -> Result<(), BackendError> {

@@ -171,11 +171,11 @@ mod tests {
     #[test]
     fn only_the_end_marker_means_success() {
         assert_eq!(answer("rds-csi-done\r\n", "", 0).change_outcome(), ChangeAnswer::Done);
-        assert!(matches!(
+        std::assert_matches!(
             answer("", "", 0).change_outcome(),
             ChangeAnswer::Refused(BackendError::Unavailable { .. })
-        ));
-        assert!(matches!(answer("rds-csi-do", "", 0).change_outcome(), ChangeAnswer::Refused(_)));
+        );
+        std::assert_matches!(answer("rds-csi-do", "", 0).change_outcome(), ChangeAnswer::Refused(_));
         assert_eq!(
             answer("rds-csi-done\r\n", "not enough space\r\n", 1).change_outcome(),
             ChangeAnswer::Refused(BackendError::full(FULL_REMEDY))

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use russh::keys::ssh_key::public::KeyData;
-use russh::keys::{Algorithm, HashAlg, PrivateKey, PublicKey, decode_secret_key};
+use russh::keys::{PrivateKey, PublicKey, decode_secret_key};
 
 /// The shortest accepted RSA key, in bits.
 const MIN_RSA_BITS: u32 = 2_048;
@@ -47,16 +47,6 @@ fn is_key_type(word: &str) -> bool {
     matches!(word, "ssh-ed25519" | "ssh-rsa" | "ssh-dss")
         || word.starts_with("ecdsa-sha2-nistp")
         || is_security_key
-}
-
-/// The signature algorithms that the appliance may use with this key. SHA-1 is excluded because its
-/// signatures can be forged.
-pub(crate) fn signature_algorithms(key: &PublicKey) -> Vec<Algorithm> {
-    if key.algorithm().is_rsa() {
-        [HashAlg::Sha512, HashAlg::Sha256].map(|hash| Algorithm::Rsa { hash: Some(hash) }).to_vec()
-    } else {
-        vec![key.algorithm()]
-    }
 }
 
 /// Reads the driver's private key. RSA keys are rejected: the timing of a signature can reveal the key.

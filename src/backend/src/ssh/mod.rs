@@ -9,23 +9,22 @@
 //! Errors distinguish whether the command may have reached the appliance: [`CommandError::NotSent`] or
 //! [`CommandError::Lost`].
 
+mod algorithms;
 pub(crate) mod keys;
 pub(crate) mod patience;
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use russh::keys::{HashAlg, PrivateKeyWithHashAlg, PublicKey, PublicKeyOrCertificate};
-use russh::{Channel, ChannelMsg, Preferred, client};
+use russh::{Channel, ChannelMsg, client};
 use tokio::net::TcpStream;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::config::{Keys, Settings};
-use keys::signature_algorithms;
 use patience::Patience;
 
 /// Pause after the first failed connection attempt, in ms. It doubles with each further failure.
@@ -181,14 +180,9 @@ impl Session {
     async fn log_in(&self, socket: TcpStream, keys: Keys) -> Result<client::Handle<PinnedHost>, String> {
         let settings = &self.settings;
         socket.set_nodelay(true).map_err(|e| e.to_string())?;
-        let algorithms: Vec<_> = keys.hosts.iter().flat_map(signature_algorithms).collect();
-        let ssh = client::Config {
-            // Offer only the algorithms of the configured host keys, so that the appliance does not present a
-            // key of another type.
-            preferred: Preferred { key: Cow::Owned(algorithms), ..Preferred::default() },
-            nodelay: true,
-            ..client::Config::default()
-        };
+        let mut ssh = client::Config::default();
+        ssh.preferred = algorithms::offered(&keys.hosts);
+        ssh.nodelay = true;
         let host = PinnedHost { keys: keys.hosts };
         let mut handle =
             client::connect_stream(Arc::new(ssh), socket, host).await.map_err(|e| e.to_string())?;

@@ -288,10 +288,16 @@ pub(super) async fn finds_files_without_a_disk(fixture: &impl Fixture) {
 
 pub(super) async fn reports_a_full_pool(fixture: &impl Fixture) {
     let leader = leader(fixture, 1).await;
-    assert!(matches!(leader.create(&spec("pvc-1", POOL_BYTES + 4096)).await, Err(BackendError::Full { .. })));
+    std::assert_matches!(
+        leader.create(&spec("pvc-1", POOL_BYTES + 4096)).await,
+        Err(BackendError::Full { .. })
+    );
     assert_eq!(leader.presence(&volume("pvc-1"), &directory()).await.unwrap(), Presence::Absent);
     leader.create(&spec("pvc-2", GIB)).await.unwrap();
-    assert!(matches!(leader.resize(&spec("pvc-2", POOL_BYTES + 4096)).await, Err(BackendError::Full { .. })));
+    std::assert_matches!(
+        leader.resize(&spec("pvc-2", POOL_BYTES + 4096)).await,
+        Err(BackendError::Full { .. })
+    );
     assert_eq!(leader.list().await.unwrap(), [disk_of(&spec("pvc-2", GIB))]);
 }
 

@@ -77,7 +77,7 @@ async fn error_messages_of_the_appliance_become_errors() {
     leader.create(&spec("pvc-1", GIB)).await.unwrap();
     let fail = |words: &str, scope| lab.simulator.inject(Fault::Fail(words.to_owned()), scope, 1);
     fail("not enough space", adds());
-    assert!(matches!(leader.create(&spec("pvc-2", GIB)).await, Err(BackendError::Full { .. })));
+    std::assert_matches!(leader.create(&spec("pvc-2", GIB)).await, Err(BackendError::Full { .. }));
     fail("disk is in use", removes());
     let outcome = leader.remove(&volume("pvc-1"), &directory()).await;
     assert!(matches!(outcome, Err(BackendError::Busy { .. })), "{outcome:?}");

@@ -227,7 +227,7 @@ async fn a_script_stops_if_its_stored_number_was_replaced() {
     let spec = spec("pvc-1", GIB);
     let (created, new) = tokio::join!(old.create(&spec), async {
         wait_until("the number is stored", || lab.simulator.paused() == 1).await;
-        assert!(matches!(lab.simulator.log().last().unwrap().effect, Effect::ScriptSet { .. }));
+        std::assert_matches!(lab.simulator.log().last().unwrap().effect, Effect::ScriptSet { .. });
         let new = lab.leader(2).await;
         lab.simulator.resume();
         new

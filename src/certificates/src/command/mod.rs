@@ -94,7 +94,7 @@ fn parse_operator(text: &str) -> Result<(String, String), String> {
 fn parse_past_time(text: &str) -> Result<SystemTime, String> {
     let time: Timestamp =
         text.parse().map_err(|error| format!("{error}; use a time such as 2026-12-20T12:00:00Z"))?;
-    let time = SystemTime::from(time);
+    let time = SystemTime::try_from(time).map_err(|error| error.to_string())?;
     if time > SystemTime::now() { Err("the time is in the future".to_owned()) } else { Ok(time) }
 }
 
@@ -196,7 +196,8 @@ pub async fn run(arguments: &CertificatesArguments) -> Result<(), Failure> {
 fn agreed_time(own: SystemTime, date: Option<&str>) -> SystemTime {
     const TOLERANCE: Duration = Duration::from_secs(60);
     let Some(Ok(date)) = date.map(|date| DateTimeParser::new().parse_timestamp(date)) else { return own };
-    let difference = own.duration_since(date.into()).unwrap_or_else(|behind| behind.duration());
+    let Ok(theirs) = SystemTime::try_from(date) else { return own };
+    let difference = own.duration_since(theirs).unwrap_or_else(|behind| behind.duration());
     if difference <= TOLERANCE {
         return own;
     }
@@ -204,7 +205,7 @@ fn agreed_time(own: SystemTime, date: Option<&str>) -> SystemTime {
         "warning: this machine's clock is {} s off the API server's; using {date}",
         difference.as_secs()
     );
-    date.into()
+    theirs
 }
 
 /// Makes the API server trust the webhooks of this name. An installation may create the validating and the

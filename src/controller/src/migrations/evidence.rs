@@ -177,6 +177,6 @@ mod tests {
     #[test]
     fn the_reaper_waits_for_an_unread_vm() {
         let unread = Answer::Unknown(UnknownReason::TooLarge(observer::Kind::Vmi, "vms/web".to_owned()));
-        assert!(matches!(kubevirt_of(unread, &NodeId::parse("a").unwrap()), KubeVirt::Awaited { .. }));
+        std::assert_matches!(kubevirt_of(unread, &NodeId::parse("a").unwrap()), KubeVirt::Awaited { .. });
     }
 }

@@ -77,7 +77,9 @@ impl Monitor {
         {
             let mut waiting = self.waiting.lock();
             waiting.retain(|other| !other.is_canceled());
-            waiting.extend(Some(sender).filter(|_| !self.has_stopped.load(Ordering::Relaxed)));
+            if !self.has_stopped.load(Ordering::Relaxed) {
+                waiting.push(sender);
+            }
         }
         self.is_asked.notify_one();
         answer.await.unwrap_or_else(|_| Err(BackendError::unavailable("this controller is shutting down")))

@@ -33,7 +33,7 @@ fn has_port(text: &str) -> bool {
 
 /// The last label must not be a number, because most resolvers would treat the name as an IPv4 address.
 fn is_dns_name(text: &str) -> bool {
-    let mut labels = text.strip_suffix('.').unwrap_or(text).split('.');
+    let mut labels = text.trim_suffix('.').split('.');
     let is_label = |label: &str| {
         (1..=MAX_LABEL_BYTES).contains(&label.len())
             && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')

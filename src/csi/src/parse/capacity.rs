@@ -181,9 +181,7 @@ mod tests {
     #[test]
     fn an_impossible_range_is_refused() {
         let invalid = |range, field: &str| {
-            assert!(
-                matches!(create(range), Err(RequestError::Invalid { field: found, .. }) if found == field)
-            );
+            std::assert_matches!(create(range), Err(RequestError::Invalid { field: found, .. }) if found == field);
         };
         invalid(range(-1, 0), "r.required_bytes");
         invalid(range(0, -1), "r.limit_bytes");

@@ -35,7 +35,7 @@ pub(crate) fn number<T>(field: &str, text: &str, least: T, most: T) -> Result<T,
 where
     T: FromStr + PartialOrd + Display,
 {
-    let digits = text.strip_prefix('-').unwrap_or(text);
+    let digits = text.trim_prefix('-');
     let parsed = if digits.bytes().all(|b| b.is_ascii_digit()) { text.parse::<T>().ok() } else { None };
     match parsed {
         Some(number) if least <= number && number <= most => Ok(number),

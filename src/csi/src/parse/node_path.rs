@@ -132,9 +132,9 @@ mod tests {
 
     #[test]
     fn a_relative_path_is_invalid_or_not_found() {
-        assert!(matches!(NodePath::parse("f", "some/path"), Err(RequestError::Invalid { .. })));
-        assert!(matches!(NodePath::parse_existing("f", "some/path"), Err(RequestError::NotFound { .. })));
-        assert!(matches!(NodePath::parse_existing("f", "../path"), Err(RequestError::Invalid { .. })));
+        std::assert_matches!(NodePath::parse("f", "some/path"), Err(RequestError::Invalid { .. }));
+        std::assert_matches!(NodePath::parse_existing("f", "some/path"), Err(RequestError::NotFound { .. }));
+        std::assert_matches!(NodePath::parse_existing("f", "../path"), Err(RequestError::Invalid { .. }));
         assert_eq!(NodePath::parse_optional("f", ""), Ok(None));
     }
 }

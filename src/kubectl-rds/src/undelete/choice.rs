@@ -154,7 +154,7 @@ fn is_label(text: &str) -> bool {
 
 /// Whether CDI has used the claim or snapshot only during an import or a clone, as `prime-UID-scratch`.
 pub(super) fn is_temporary(name: &str) -> bool {
-    let name = name.strip_suffix("-scratch").unwrap_or(name);
+    let name = name.trim_suffix("-scratch");
     let uid = ["prime-", "tmp-pvc-", "tmp-source-pvc-", "tmp-snapshot-"]
         .iter()
         .find_map(|start| name.strip_prefix(start));

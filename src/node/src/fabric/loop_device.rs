@@ -84,7 +84,7 @@ impl LoopFabric {
 
     /// The volume of a backing file; `None` if the file is not a volume's.
     fn volume_of(&self, backing_file: &str) -> Option<VolumeId> {
-        let path = Path::new(backing_file.strip_suffix(DELETED_MARK).unwrap_or(backing_file));
+        let path = Path::new(backing_file.trim_suffix(DELETED_MARK));
         let relative = path.strip_prefix(&self.backing_directory).ok()?;
         VolumeId::parse(relative.file_name()?.to_str()?.strip_suffix(".img")?).ok()
     }

@@ -125,7 +125,7 @@ mod tests {
         });
         let others = async {
             let second = operations.run("stage", &volume("a"), async { Ok(2) }).await;
-            assert!(matches!(second, Err(NodeError::Busy { .. })));
+            std::assert_matches!(second, Err(NodeError::Busy { .. }));
             assert_eq!(operations.run("stage", &volume("b"), async { Ok(3) }).await.unwrap(), 3);
             proceed.send(()).unwrap();
         };
@@ -147,12 +147,12 @@ mod tests {
         });
         assert!(timeout(Duration::from_millis(20), call).await.is_err(), "the caller cancels the call");
         let second = operations.run("stage", &volume("a"), async { Ok(()) }).await;
-        assert!(matches!(second, Err(NodeError::Busy { .. })));
+        std::assert_matches!(second, Err(NodeError::Busy { .. }));
         proceed.send(()).unwrap();
         is_done.await.unwrap();
         operations.drain(Duration::from_secs(10)).await;
         let late = operations.run("stage", &volume("a"), async { Ok(()) }).await;
-        assert!(matches!(late, Err(NodeError::Stopping)));
+        std::assert_matches!(late, Err(NodeError::Stopping));
     }
 
     #[tokio::test]
@@ -163,7 +163,7 @@ mod tests {
         let call = operations.run("stage", &a, async move { Ok(wait.await.ok()) });
         let both = async { tokio::join!(call, operations.drain(Duration::from_millis(20))) };
         let (result, ()) = timeout(Duration::from_secs(20), both).await.expect("the shutdown did not end");
-        assert!(matches!(result, Err(NodeError::Stopping)));
+        std::assert_matches!(result, Err(NodeError::Stopping));
         assert!(operations.tasks.is_empty());
     }
 
@@ -172,7 +172,7 @@ mod tests {
         let operations = operations();
         let panicked: Result<(), _> =
             operations.run("stage", &volume("a"), async { panic!("expected in this test") }).await;
-        assert!(matches!(panicked, Err(NodeError::Interrupted { .. })));
+        std::assert_matches!(panicked, Err(NodeError::Interrupted { .. }));
         operations.run("stage", &volume("a"), async { Ok(()) }).await.unwrap();
     }
 }

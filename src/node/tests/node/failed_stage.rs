@@ -128,7 +128,7 @@ async fn a_connected_volume_needs_permission_too() {
         fixture.publish(&capability).await.unwrap();
         refuse(&mut fixture, &capability, Code::FailedPrecondition, &[]).await;
         assert!(fixture.is_connected(), "it was disconnected while a pod used it");
-        assert!(matches!(fixture.gateway.received().as_slice(), [Received::Permit(_)]));
+        std::assert_matches!(fixture.gateway.received().as_slice(), [Received::Permit(_)]);
         fixture.publish(&capability).await.expect("it is still staged and published");
         fixture.unpublish().await.unwrap();
 
@@ -136,7 +136,7 @@ async fn a_connected_volume_needs_permission_too() {
         fixture.write_state("held", "4711 (qemu-kvm)");
         refuse(&mut fixture, &capability, Code::Unavailable, &["4711 (qemu-kvm)"]).await;
         assert!(fixture.is_connected(), "it was disconnected while it was in use");
-        assert!(matches!(fixture.gateway.received().as_slice(), [Received::Permit(_)]));
+        std::assert_matches!(fixture.gateway.received().as_slice(), [Received::Permit(_)]);
         fixture.remove_state("held");
 
         // Not in use: it is disconnected.
@@ -160,7 +160,7 @@ async fn an_earlier_incompatible_stage_is_kept_while_it_is_published() {
     fixture.gateway.received();
     refused(fixture.stage(&rwx()).await, Code::AlreadyExists, &["not a block device"]);
     assert!(fixture.is_connected());
-    assert!(matches!(fixture.gateway.received().as_slice(), [Received::Permit(_)]));
+    std::assert_matches!(fixture.gateway.received().as_slice(), [Received::Permit(_)]);
     fixture.publish(&ext4()).await.unwrap();
 
     // kubelet does not unstage after this error, so the volume has to be disconnected.

@@ -130,7 +130,7 @@ async fn an_unstage_succeeds_only_after_its_report() {
     fixture.gateway.always(None);
     fixture.gateway.received();
     fixture.unstage().await.unwrap();
-    assert!(matches!(fixture.gateway.received().as_slice(), [Received::Disconnected(_)]));
+    std::assert_matches!(fixture.gateway.received().as_slice(), [Received::Disconnected(_)]);
 }
 
 #[tokio::test]
@@ -218,7 +218,7 @@ async fn a_volume_that_was_never_staged_can_be_unstaged() {
     fixture.unpublish().await.unwrap();
     fs::remove_dir(&fixture.staging).unwrap();
     fixture.unstage().await.unwrap();
-    assert!(matches!(fixture.gateway.received().as_slice(), [Received::Disconnected(_)]));
+    std::assert_matches!(fixture.gateway.received().as_slice(), [Received::Disconnected(_)]);
 }
 
 #[tokio::test]

@@ -419,10 +419,10 @@ async fn a_foreign_mount_at_the_staging_path_is_left_alone() {
         "the volume is connected after a failed stage"
     );
     assert_eq!(fs::read_to_string(machine.staging.join("file")).unwrap(), "foreign");
-    assert!(matches!(
+    std::assert_matches!(
         machine.gateway.received().as_slice(),
         [Received::Permit(_), Received::Disconnected(_)]
-    ));
+    );
 }
 
 #[tokio::test]

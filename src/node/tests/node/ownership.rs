@@ -23,7 +23,7 @@ async fn a_volume_not_in_the_ledger_is_unstaged_and_stays_connected() {
         fixture.gateway.ledger(VOLUME, LedgerState::NotAttached);
         fixture.unstage().await.unwrap();
         assert!(!fixture.is_connected());
-        assert!(matches!(fixture.gateway.received().as_slice(), [Received::Disconnected(_)]));
+        std::assert_matches!(fixture.gateway.received().as_slice(), [Received::Disconnected(_)]);
     }
 }
 
@@ -51,7 +51,7 @@ async fn a_disconnected_volume_is_unstaged_without_asking_the_ledger() {
     let mut fixture = Fixture::start().await;
     fixture.gateway.fail_descriptions(Some(Code::Unavailable));
     fixture.unstage().await.unwrap();
-    assert!(matches!(fixture.gateway.received().as_slice(), [Received::Disconnected(_)]));
+    std::assert_matches!(fixture.gateway.received().as_slice(), [Received::Disconnected(_)]);
 }
 
 #[tokio::test]
@@ -63,5 +63,5 @@ async fn a_failed_stage_keeps_a_connection_not_in_the_ledger() {
     fixture.gateway.received();
     refused(fixture.stage(&rwx()).await, Code::FailedPrecondition, &["the volume is not in the ledger"]);
     assert!(fixture.is_connected(), "a foreign connection was closed");
-    assert!(matches!(fixture.gateway.received().as_slice(), [Received::Permit(_)]));
+    std::assert_matches!(fixture.gateway.received().as_slice(), [Received::Permit(_)]);
 }

@@ -209,7 +209,7 @@ async fn a_new_plugin_waits_for_the_operations_of_the_old_one() {
     wait_for("the new plugin", async || new.client.node_unstage_volume(unstage(&staging)).await.is_ok())
         .await;
     assert!(!new.is_connected(VOLUME));
-    assert!(matches!(gateway.received().as_slice(), [Received::Disconnected(_)]));
+    std::assert_matches!(gateway.received().as_slice(), [Received::Disconnected(_)]);
 }
 
 #[tokio::test]

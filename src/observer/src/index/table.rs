@@ -381,7 +381,7 @@ mod tests {
         table.apply(Change::ListingStarted(at));
         table.apply(Change::ListingDone);
         table.apply(Change::NotInstalled(at));
-        assert!(matches!(table.health, Health::Broken { .. }));
+        std::assert_matches!(table.health, Health::Broken { .. });
     }
 
     #[test]

@@ -52,7 +52,7 @@ fn a_claim_is_found_through_the_volume_of_this_driver() {
     let twice = base.clone().copy("PersistentVolume", VOLUME, "by-hand");
     assert!(index(&twice).claim(&volume()).known().is_some(), "both have the same claim");
     let apart = twice.set("PersistentVolume", "by-hand", "/spec/claimRef/name", json!("another"));
-    assert!(matches!(index(&apart).claim(&volume()), Answer::Unknown(UnknownReason::Unclear(_))));
+    std::assert_matches!(index(&apart).claim(&volume()), Answer::Unknown(UnknownReason::Unclear(_)));
 
     let unbound = base.set("PersistentVolume", VOLUME, "/spec/claimRef", json!(null));
     assert_eq!(index(&unbound).claim(&volume()), Answer::Absent);
@@ -125,10 +125,10 @@ fn the_vm_of_a_hotplug_pod_without_its_owner_is_unknown() {
     // KubeVirt 1.9 writes the VMI's name to the pod itself.
     let name = json!({"kubevirt.io/owner-vmi-name": "web"});
     let named = orphan.clone().set("Pod", "hp-volume-x7k2p", "/metadata/annotations", name);
-    assert!(matches!(index(&named).users(&volume()), Answer::Known(Users::OneVm { .. })));
+    std::assert_matches!(index(&named).users(&volume()), Answer::Known(Users::OneVm { .. }));
     // Several users are certain, whichever VM this pod belongs to.
     let several = orphan.set("Pod", "importer-web-disk", "/status/phase", json!("Running"));
-    assert!(matches!(index(&several).users(&volume()), Answer::Known(Users::NotOneVm { .. })));
+    std::assert_matches!(index(&several).users(&volume()), Answer::Known(Users::NotOneVm { .. }));
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn the_claim_of_a_generic_ephemeral_volume_has_the_pods_name() {
         .set("Pod", pod, "/spec/volumes", volumes)
         .set("PersistentVolume", VOLUME, "/spec/claimRef/name", json!("virt-launcher-web-4xk9d-scratch"))
         .set("PersistentVolumeClaim", "web-disk", "/metadata/name", json!("virt-launcher-web-4xk9d-scratch"));
-    assert!(matches!(index(&cluster).users(&volume()), Answer::Known(Users::OneVm { .. })));
+    std::assert_matches!(index(&cluster).users(&volume()), Answer::Known(Users::OneVm { .. }));
 }
 
 #[test]
@@ -229,7 +229,7 @@ fn an_object_missing_in_old_facts_is_unknown() {
     );
     let mut index = self::index(&Cluster::recorded().without("VirtualMachineInstance", "web"));
     index.set_health(Kind::Vmi, broken());
-    assert!(matches!(index.completion_timeout_seconds(&volume()), Answer::Unknown(_)));
+    std::assert_matches!(index.completion_timeout_seconds(&volume()), Answer::Unknown(_));
 }
 
 #[test]
@@ -245,8 +245,8 @@ fn without_kubernetes_everything_is_unknown() {
 #[test]
 fn an_object_of_another_kind_or_form_is_refused() {
     let read = |object| Index::recorded(DRIVER, &[object], Instant::now()).unwrap_err();
-    assert!(matches!(read(json!({"kind": "ConfigMap"})), RecordedError::Kind(_)));
+    std::assert_matches!(read(json!({"kind": "ConfigMap"})), RecordedError::Kind(_));
     let malformed =
         json!({"kind": "Node", "apiVersion": "v1", "metadata": {"name": "x"}, "spec": {"taints": 7}});
-    assert!(matches!(read(malformed), RecordedError::Form { kind: Kind::Node, .. }));
+    std::assert_matches!(read(malformed), RecordedError::Form { kind: Kind::Node, .. });
 }

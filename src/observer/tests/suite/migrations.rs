@@ -191,7 +191,7 @@ fn the_end_of_a_migration_needs_a_new_listing() {
     index.set_health(Kind::Vmi, Health::Current { as_of: deadline });
     assert_eq!(ask(&index), Answer::Unknown(UnknownReason::TooOld(Kind::Vmim)));
     index.set_health(Kind::Vmim, Health::Current { as_of: deadline });
-    assert!(matches!(ask(&index), Answer::Known(MigrationSeen::Ended { completed: true, .. })));
+    std::assert_matches!(ask(&index), Answer::Known(MigrationSeen::Ended { completed: true, .. }));
     // The absence of the VM needs a new listing, too.
     let none = ended.without(VMI, "web").index(listed);
     assert_eq!(ask(&none), Answer::Unknown(UnknownReason::TooOld(Kind::Vmi)));
@@ -203,7 +203,7 @@ fn without_kubevirt_there_is_no_vm_but_without_vmims_migrations_are_unknown() {
     let mut index = Cluster::recorded().index(now);
     index.set_health(Kind::Vmim, Health::NotInstalled { as_of: now });
     assert_eq!(migration(&index), Answer::Unknown(UnknownReason::NotInstalled(Kind::Vmim)));
-    assert!(matches!(second_node(&index), SecondNode::Unknown { .. }));
+    std::assert_matches!(second_node(&index), SecondNode::Unknown { .. });
     index.set_health(Kind::Vmi, Health::NotInstalled { as_of: now });
     assert_eq!(index.vm(&volume()), Answer::Absent);
     assert_eq!(migration(&index), Answer::Absent);
@@ -476,11 +476,11 @@ fn the_vm_of_a_volume_is_found_for_every_type_of_vmi_volume() {
 fn of_several_vms_the_one_that_has_not_ended_counts() {
     let two = Cluster::recorded().copy(VMI, "web", "mail");
     let vm = |cluster: &Cluster| cluster.index(Instant::now()).vm(&volume());
-    assert!(matches!(vm(&two), Answer::Unknown(UnknownReason::Unclear(_))));
+    std::assert_matches!(vm(&two), Answer::Unknown(UnknownReason::Unclear(_)));
     let one_over = two.set(VMI, "web", "/status/phase", json!("Succeeded"));
     assert_eq!(vm(&one_over).known().map(|vm| vm.name), Some("mail".to_owned()));
     let both_over = one_over.set(VMI, "mail", "/status/phase", json!("Failed"));
-    assert!(matches!(vm(&both_over), Answer::Unknown(UnknownReason::Unclear(_))));
+    std::assert_matches!(vm(&both_over), Answer::Unknown(UnknownReason::Unclear(_)));
 }
 
 #[test]
@@ -497,7 +497,7 @@ fn the_completion_timeout_is_calculated_like_in_kubevirt() {
     let requested = plain.clone().set(VMI, "web", "/spec/domain/memory", json!(null));
     assert_eq!(seconds(&requested), Answer::Known(750), "4Gi are requested");
     let nothing = requested.set(VMI, "web", "/spec/domain/resources", json!({}));
-    assert!(matches!(seconds(&nothing), Answer::Unknown(UnknownReason::Unclear(_))));
+    std::assert_matches!(seconds(&nothing), Answer::Unknown(UnknownReason::Unclear(_)));
 
     let of_cluster = Cluster::recorded();
     assert_eq!(seconds(&of_cluster), Answer::Known(3_600), "200 s a GiB");

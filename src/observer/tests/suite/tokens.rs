@@ -75,7 +75,7 @@ async fn an_accepted_token_is_cached_for_a_while() {
     assert_eq!(asked, json!({"token": "good", "audiences": [AUDIENCE]}));
     // A revoked token is refused after its cache entry expired.
     server.scene(|scene| scene.reviews.clear());
-    assert!(matches!(tokens.check("good", None, now + TOKEN_CACHED * 3).await, TokenAnswer::Refused(_)));
+    std::assert_matches!(tokens.check("good", None, now + TOKEN_CACHED * 3).await, TokenAnswer::Refused(_));
 }
 
 #[tokio::test]
@@ -104,7 +104,7 @@ async fn only_a_service_account_with_the_audience_is_accepted() {
     }
     assert_eq!(reviews(&server), 2 * refused.len(), "refused tokens are not cached");
     for token in [String::new(), "x".repeat(MAX_TOKEN_BYTES + 1)] {
-        assert!(matches!(tokens.check(&token, None, Instant::now()).await, TokenAnswer::Refused(_)));
+        std::assert_matches!(tokens.check(&token, None, Instant::now()).await, TokenAnswer::Refused(_));
     }
     assert_eq!(reviews(&server), 2 * refused.len(), "a token of invalid length is not reviewed");
 }
@@ -133,7 +133,7 @@ async fn a_failed_review_is_unknown_and_retried() {
     let (server, tokens) = server(&[("good", accepted())]).await;
     server.scene(|scene| scene.refuse_creations = vec![500]);
     let now = Instant::now();
-    assert!(matches!(tokens.check("good", None, now).await, TokenAnswer::Unknown(_)));
+    std::assert_matches!(tokens.check("good", None, now).await, TokenAnswer::Unknown(_));
     assert_eq!(
         tokens.check("good", None, now).await,
         TokenAnswer::Accepted(identity()),

@@ -79,7 +79,7 @@ async fn objects_are_listed_and_then_watched() {
         let index = fixture.observer.index();
         assert!(index.node(&node("worker-b")).known().is_some());
         assert_eq!(index.claim(&volume()).known().unwrap().name, "web-disk");
-        assert!(matches!(index.users(&volume()), Answer::Known(Users::OneVm { .. })));
+        std::assert_matches!(index.users(&volume()), Answer::Known(Users::OneVm { .. }));
         assert_eq!(second_node(&index), SecondNode::Migrates);
         // Pods without a claim and other drivers' volumes are not kept.
         assert_eq!((index.facts_of(Kind::Pod), index.facts_of(Kind::PersistentVolume)), (4, 1));
@@ -142,12 +142,12 @@ async fn an_outage_makes_answers_unknown_and_keeps_the_facts() {
     fixture.until(|index| Kind::ALL.iter().all(|kind| is_broken(index, *kind))).await;
     let since = {
         let index = fixture.observer.index();
-        assert!(matches!(
+        std::assert_matches!(
             index.node(&node("worker-c")),
             Answer::Unknown(UnknownReason::Broken { kind: Kind::Node, .. })
-        ));
-        assert!(matches!(index.users(&volume()), Answer::Unknown(_)));
-        assert!(matches!(second_node(&index), SecondNode::Unknown { why } if why.contains("is broken")));
+        );
+        std::assert_matches!(index.users(&volume()), Answer::Unknown(_));
+        std::assert_matches!(second_node(&index), SecondNode::Unknown { why } if why.contains("is broken"));
         assert_eq!(index.claim(&volume()).known().unwrap().name, "web-disk", "kept");
         assert_eq!(index.facts_of(Kind::Node), 3, "kept");
         index.health(Kind::Node).clone()
@@ -190,7 +190,7 @@ async fn kubevirt_may_be_installed_later_and_a_404_after_that_is_a_failure() {
     // It stays broken after further listings got 404.
     let lists = fixture.server.lists("/virtualmachineinstances");
     fixture.server.until(|scene| scene.lists("/virtualmachineinstances") > lists + 1).await;
-    assert!(matches!(fixture.observer.index().vm(&volume()), Answer::Unknown(_)));
+    std::assert_matches!(fixture.observer.index().vm(&volume()), Answer::Unknown(_));
 }
 
 #[tokio::test]
@@ -201,10 +201,10 @@ async fn a_kind_that_rbac_forbids_is_unknown_and_the_others_are_not() {
     .await;
     fixture.until(|index| is_broken(index, Kind::Pod) && is_current(index, Kind::Vmi)).await;
     fixture.until(|index| index.vm(&volume()).known().is_some()).await;
-    assert!(matches!(
+    std::assert_matches!(
         fixture.observer.index().users(&volume()),
         Answer::Unknown(UnknownReason::Broken { kind: Kind::Pod, .. })
-    ));
+    );
     let SecondNode::Unknown { why } = second_node(&fixture.observer.index()) else { panic!("known") };
     let expect = "the watch of pods is broken: RBAC forbids it; allow the controller's ServiceAccount to \
                   list and watch pods";
@@ -275,7 +275,10 @@ async fn watching_ends_when_stopped() {
 async fn a_simulated_cluster_can_be_changed() {
     let (observer, kubernetes) = Observer::simulated(Index::new());
     let mut changes = observer.changes();
-    assert!(matches!(observer.index().node(&node("worker-a")), Answer::Unknown(UnknownReason::NotListed(_))));
+    std::assert_matches!(
+        observer.index().node(&node("worker-a")),
+        Answer::Unknown(UnknownReason::NotListed(_))
+    );
     kubernetes.show(Cluster::recorded().index(Instant::now()));
     tokio::time::timeout(DEADLINE, changes.changed()).await.unwrap().unwrap();
     assert!(observer.index().node(&node("worker-a")).known().is_some());

@@ -59,7 +59,7 @@ pub(crate) fn is_split_vote<C: ReplicaTypes>(
     answer: &VoteResponse<C>,
 ) -> bool {
     let candidate = request.vote.leader_id;
-    request.leadership_transfer
+    request.leadership_transfer_from.is_some()
         && answer.vote == Vote::new(candidate.term, voter)
         && (request.last_log_id, Reverse(candidate.voted_for)) > (answer.last_log_id, Reverse(voter))
 }
@@ -94,7 +94,6 @@ impl<C: ReplicaTypes> FastElection<C> {
                 () = self.leadership.wait_for_other_leader(&leader) => {}
                 () = self.watch_connection(&leader) => {}
                 () = self.watch_heartbeats(&leader) => {}
-                () = self.pause_timers_while_following(&leader) => {}
             }
         }
     }
@@ -147,24 +146,6 @@ impl<C: ReplicaTypes> FastElection<C> {
                 self.replace_leader(*id, *term, Finding::Silent).await;
             }
             tasks::sleep(WATCH_INTERVAL).await;
-        }
-    }
-
-    /// Never returns. openraft checks its timers five times for each heartbeat, which would be most of an idle follower's
-    /// work. None of them expires within `election_min` of the leader's last message.
-    async fn pause_timers_while_following(&self, leader: &Leader) {
-        let Leader::Other { term, .. } = leader else { return future::pending().await };
-        let election_min = self.local.settings.timing.election_min;
-        let mut paused = None;
-        loop {
-            let expiry = self.heartbeats().last_of(*term).map(|last| last + election_min);
-            if let Some(expiry) = expiry.filter(|expiry| tasks::now() < *expiry) {
-                paused.get_or_insert_with(|| self.local.consensus.pause_timers());
-                tasks::sleep_until(expiry).await;
-            } else {
-                paused = None;
-                tasks::sleep(election_min).await;
-            }
         }
     }
 
@@ -315,7 +296,7 @@ mod tests {
     async fn a_split_vote_is_resolved_if_the_refusal_is_known_before_the_term() {
         let dir = tempfile::tempdir().unwrap();
         let parts = opened(dir.path()).await;
-        let _no_timers = parts.local.consensus.pause_timers();
+        parts.local.consensus.allow_elections(false);
         let mut resolving = Box::pin(parts.election.clone().resolve_split_votes());
         assert!((&mut resolving).now_or_never().is_none());
         parts.election.split_term.set(1);

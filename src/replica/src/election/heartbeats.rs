@@ -49,11 +49,6 @@ impl Heartbeats {
         (self.term, self.last) = (term, now);
     }
 
-    /// When the last message of the leader of `term` arrived.
-    pub(crate) fn last_of(&self, term: u64) -> Option<Instant> {
-        (term == self.term).then_some(self.last)
-    }
-
     /// When the leader of `term` is suspected unless it sends a message; `None` if it has not been punctual.
     pub(crate) fn suspected_at(&self, term: u64) -> Option<Instant> {
         (term == self.term && self.last >= self.not_before.max(self.punctual_since + PUNCTUAL_FOR))

@@ -10,9 +10,11 @@ use std::path::PathBuf;
 use openraft::alias::{CommittedLeaderIdOf, OneshotReceiverOf, WriteResponderOf};
 use openraft::raft::ClientWriteResult;
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
-use openraft::{EntryPayload, RaftTypeConfig};
+use openraft::{ChangeMembers, EntryPayload, RaftTypeConfig};
 use state_machine::{Response, State};
-use storage::{LogEntry, LogId, Proposal, ReplicaNode, StorageError, StoredMembership, TypeConfig, Vote};
+use storage::{
+    LogEntry, LogId, Membership, Proposal, ReplicaNode, StorageError, StoredMembership, TypeConfig, Vote,
+};
 use tasks::Watcher;
 use tonic::body::Body;
 use tonic::codegen::http;
@@ -29,7 +31,9 @@ pub trait ReplicaTypes:
         Term = u64,
         LeaderId = <TypeConfig as RaftTypeConfig>::LeaderId,
         Vote = Vote,
-        Payload = EntryPayload<Proposal, u64, ReplicaNode>,
+        Membership = Membership,
+        MembershipEdit = ChangeMembers<u64, ReplicaNode>,
+        Payload = EntryPayload<Proposal, Membership>,
         Entry = LogEntry,
     >
 {

@@ -367,11 +367,11 @@ mod tests {
             leadership.write(&early, Command::Tick, None).await;
         }
         leadership.begin_term(term);
-        assert!(matches!(read.await, Attempt::Answered(_)));
+        std::assert_matches!(read.await, Attempt::Answered(_));
 
         // openraft has been elected again, and the replica has not noticed it yet.
         leadership.begin_term(term - 1);
-        assert!(matches!(ReadIndex.handle(&leadership, term - 1).await, Attempt::Retry(_)));
+        std::assert_matches!(ReadIndex.handle(&leadership, term - 1).await, Attempt::Retry(_));
     }
 
     #[tokio::test]
@@ -387,7 +387,7 @@ mod tests {
             let written = leadership.write(&leader, command, None).await;
             let Attempt::Answered(Applied { index, .. }) = written else { panic!("{written:?}") };
             let entry = leadership.local.log.entries(index, index).await.remove(0);
-            assert!(matches!(entry.payload, EntryPayload::Normal(InLayout(_, found)) if found == layout));
+            std::assert_matches!(entry.payload, EntryPayload::Normal(InLayout(_, found)) if found == layout);
         }
     }
 
@@ -400,10 +400,10 @@ mod tests {
         let written = leadership.write(&leader, Command::SetClusterVersion { version: 7 }, None).await;
         let Attempt::Answered(Applied { index, .. }) = written else { panic!("{written:?}") };
         let entry = leadership.local.log.entries(index, index).await.remove(0);
-        assert!(matches!(
+        std::assert_matches!(
             entry.payload,
             EntryPayload::Normal(InLayout(Entry { command: Command::Tick, .. }, _))
-        ));
+        );
     }
 
     #[tokio::test]

@@ -549,7 +549,7 @@ mod tests {
         }
         // A vote without a membership counts as data, too.
         let voted = Report { initialized: true, cluster_id: Some(CLUSTER), ..empty(2, "b") };
-        assert!(matches!(decided(&a, &[voted], &["c"]), JoinDecision::Join { .. }));
+        std::assert_matches!(decided(&a, &[voted], &["c"]), JoinDecision::Join { .. });
 
         // With a quorum of the old ones there is no problem.
         let b = member(2, "b", 5, &members);
@@ -580,20 +580,20 @@ mod tests {
     fn a_removal_counts_only_if_it_is_newer_and_of_the_same_cluster() {
         let own = member(1, "a", 5, &[(1, "a"), (2, "b"), (3, "c")]);
         let without = [(2, "b"), (3, "c")];
-        assert!(matches!(decided(&own, &[member(2, "b", 6, &without)], &["c"]), JoinDecision::Removed(_)));
-        assert!(matches!(decided(&own, &[member(2, "b", 4, &without)], &["c"]), JoinDecision::Member(_)));
-        assert!(matches!(
+        std::assert_matches!(decided(&own, &[member(2, "b", 6, &without)], &["c"]), JoinDecision::Removed(_));
+        std::assert_matches!(decided(&own, &[member(2, "b", 4, &without)], &["c"]), JoinDecision::Member(_));
+        std::assert_matches!(
             decided(&own, &[member(2, "b", 6, &[(1, "a"), (2, "b")])], &["c"]),
             JoinDecision::Member(_)
-        ));
+        );
         let foreign = Report { cluster_id: Some(Uuid::from_u128(2)), ..member(2, "b", 6, &without) };
-        assert!(matches!(decided(&own, &[foreign], &["c"]), JoinDecision::Member(_)));
+        std::assert_matches!(decided(&own, &[foreign], &["c"]), JoinDecision::Member(_));
         // Another one of its name has replaced it: its directory is an old copy.
         let successor = member(2, "b", 6, &[(4, "a"), (2, "b"), (3, "c")]);
-        assert!(matches!(decided(&own, &[successor], &["c"]), JoinDecision::Superseded(_)));
+        std::assert_matches!(decided(&own, &[successor], &["c"]), JoinDecision::Superseded(_));
         // It was a member, and its own log has the removal.
         let gone = member(1, "a", 6, &without);
-        assert!(matches!(decide(&gone, true, &BTreeMap::new()), JoinDecision::Removed(_)));
+        std::assert_matches!(decide(&gone, true, &BTreeMap::new()), JoinDecision::Removed(_));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::{VoteRequest, VoteResponse};
+use openraft::raft::VoteResponse;
 use parking_lot::Mutex;
 use planted::Bug;
 use state_machine::State;
@@ -21,6 +21,7 @@ use crate::membership::report::{Report, known_membership};
 use crate::rollback::disk_state::{DiskState, Participation, check_disk, needs_new_term};
 use crate::rollback::promises::{KnownPromises, Promise, Promises};
 use crate::status;
+use crate::transport::wire::Candidacy;
 
 /// From this cluster version on no older program may start on a member's directory, so the name can be recorded in a form
 /// that older ones cannot read.
@@ -89,7 +90,7 @@ impl<C: ReplicaTypes> DiskGuard<C> {
     }
 
     /// The answer to a candidate whose term is not later than one that this replica's disk has lost.
-    pub(crate) fn refuse_vote(&self, request: &VoteRequest<C>) -> Option<VoteResponse<C>> {
+    pub(crate) fn refuse_vote(&self, request: &Candidacy) -> Option<VoteResponse<C>> {
         let vote = self.local.lost()?.outvotes(self.local.id, request.vote.leader_id.term)?;
         Some(VoteResponse::new(vote, None, false))
     }

@@ -19,7 +19,7 @@ use std::fmt;
 
 use openraft::RaftTypeConfig;
 use openraft::alias::LeaderIdOf;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use openraft::vote::{RaftLeaderId, RaftVote};
 use parking_lot::{Mutex, MutexGuard};
 use planted::Bug;
@@ -27,6 +27,7 @@ use proto::peer::v1 as wire;
 use storage::{LogEntry, LogId, TypeConfig, Vote};
 
 use crate::host::{Log, Machine, ReplicaTypes};
+use crate::transport::wire::Appended;
 
 /// The last vote or acknowledgement of a replica. A disk that was not rolled back is never behind it: the term only grows,
 /// and within a term the log keeps what was acknowledged to that term's leader.
@@ -184,19 +185,16 @@ impl From<Promise> for wire::Promise {
 pub(crate) fn promise_in<C>(
     before: Option<Promise>,
     request: &AppendEntriesRequest<C>,
-    answer: &AppendEntriesResponse<C>,
+    answer: &Appended,
 ) -> Result<Option<Promise>, String>
 where
     C: RaftTypeConfig<LeaderId = <TypeConfig as RaftTypeConfig>::LeaderId, Vote = Vote, Entry = LogEntry>,
 {
     let term = request.vote.leader_id.term;
     match answer {
-        AppendEntriesResponse::Success => {
-            let last = request.entries.last().map(|entry| entry.log_id);
-            Ok(Some(Promise { term, log: last.or(request.prev_log_id) }))
-        }
-        AppendEntriesResponse::PartialSuccess(last) => Ok(Some(Promise { term, log: *last })),
-        AppendEntriesResponse::Conflict => {
+        Appended::All => Ok(Some(Promise { term, log: request.last_log_id() })),
+        Appended::UpTo(last) => Ok(Some(Promise { term, log: *last })),
+        Appended::Conflict => {
             let missing = Promise { term, log: request.prev_log_id };
             match before.filter(|before| before.term == term && missing <= *before) {
                 Some(before) if !planted::is(Bug::RollbackUnnoticed) => {
@@ -206,7 +204,7 @@ where
                 Some(_) | None => Ok(None),
             }
         }
-        AppendEntriesResponse::HigherVote(_) => Ok(None),
+        Appended::HigherVote(_) => Ok(None),
     }
 }
 
@@ -285,13 +283,13 @@ mod tests {
         };
         let heartbeat = request(Vec::new());
         let appended = request(vec![entry(5), entry(6)]);
-        let success = AppendEntriesResponse::Success;
+        let success = Appended::All;
         assert_eq!(promise_in(None, &heartbeat, &success), Ok(Some(promise(2, log(2, 4)))));
         assert_eq!(promise_in(None, &appended, &success), Ok(Some(promise(2, log(2, 6)))));
-        let partly = AppendEntriesResponse::PartialSuccess(log(2, 5));
+        let partly = Appended::UpTo(log(2, 5));
         assert_eq!(promise_in(None, &appended, &partly), Ok(Some(promise(2, log(2, 5)))));
 
-        let conflict = AppendEntriesResponse::Conflict;
+        let conflict = Appended::Conflict;
         for harmless in [None, Some(promise(2, log(2, 3))), Some(promise(1, log(1, 9)))] {
             assert_eq!(promise_in(harmless, &heartbeat, &conflict), Ok(None), "{harmless:?}");
         }

@@ -32,9 +32,9 @@ impl VoterLogs {
 pub(crate) enum Step {
     /// Only the follower can answer it.
     Send,
-    /// The follower has the entries. openraft also counts this as a confirmation of its leadership.
+    /// The follower has the entries.
     HasEntries,
-    /// The follower has the entry before them. This confirms no leadership, but cannot finish the search.
+    /// The follower has the entry before them. This cannot finish the search.
     HasPrevious,
 }
 
@@ -50,13 +50,15 @@ impl Search {
         Self { common, skipped_to: None }
     }
 
-    /// The step for the entries after `previous`, up to `last`. Reads rely on confirmations of leadership, so none may be
-    /// made up once the leader `serves_reads`.
+    /// The step for the entries after `previous`, up to `last`. openraft counts each answer as a confirmation of its
+    /// leadership. Reads rely on those, so none may be made up once the leader `serves_reads`.
     pub(crate) fn step(&mut self, previous: Option<LogId>, last: LogId, serves_reads: bool) -> Step {
         let advances = previous > self.skipped_to;
         self.skipped_to = self.skipped_to.max(previous);
         // The common entry itself is always sent: the follower compares its content, to detect a reused ID.
-        if Some(last) < self.common && !serves_reads {
+        if serves_reads {
+            Step::Send
+        } else if Some(last) < self.common {
             Step::HasEntries
         } else if Some(last) <= self.common && advances {
             Step::HasPrevious
@@ -75,17 +77,11 @@ mod tests {
     }
 
     #[test]
-    fn only_confirmed_entries_are_skipped_and_only_once() {
+    fn nothing_is_skipped_once_the_leader_serves_reads() {
         let mut search = Search::new(Some(id(100)));
-        let rows = [
-            (None, 7, Step::Send),
-            (Some(50), 58, Step::HasPrevious),
-            (Some(92), 100, Step::HasPrevious),
-            (Some(92), 100, Step::Send),
-            (Some(93), 101, Step::Send),
-        ];
-        for (previous, last, step) in rows {
-            assert_eq!(search.step(previous.map(id), id(last), true), step, "after {previous:?}");
+        for (previous, last) in [(None, 7), (Some(50), 58), (Some(92), 100), (Some(92), 100), (Some(93), 101)]
+        {
+            assert_eq!(search.step(previous.map(id), id(last), true), Step::Send, "after {previous:?}");
         }
         assert_eq!(Search::new(None).step(Some(id(1)), id(2), true), Step::Send);
     }

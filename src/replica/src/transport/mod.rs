@@ -8,3 +8,4 @@ pub(crate) mod network;
 pub(crate) mod service;
 pub(crate) mod tcp;
 pub(crate) mod tls;
+pub(crate) mod wire;

@@ -9,8 +9,8 @@ use std::time::Duration;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, alias::SnapshotOf};
 use proto::peer::v1::{RaftMessage, RaftReply, SnapshotPart, snapshot_part::Part};
@@ -27,6 +27,7 @@ use crate::rollback::promises::{KnownPromises, Promise, promise_in};
 use crate::transport::client::{Client, client};
 use crate::transport::codec::{self, SNAPSHOT_CHUNK_BYTES};
 use crate::transport::log_search::{Search, Step, VoterLogs};
+use crate::transport::wire::{Appended, Candidacy};
 
 /// How long a replica may take to store a batch of entries. Heartbeats have a shorter limit of their own.
 const APPEND_TIMEOUT: Duration = Duration::from_millis(1_000);
@@ -130,16 +131,18 @@ impl<C: ReplicaTypes> Link<C> {
         &self,
         request: AppendEntriesRequest<C>,
         timeout: Duration,
-    ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
+    ) -> Result<AppendResult<C>, RPCError<C>> {
         let (mut client, message) = (self.client()?, self.message(&request)?);
         let before = self.promised();
-        let answer = self.answer(client.append_entries(message), timeout).await?;
+        let answer: Appended = self.answer(client.append_entries(message), timeout).await?;
         match promise_in(before, &request, &answer) {
             Ok(Some(promise)) => self.network.known_promises.lock().record(self.to, promise),
             Ok(None) => {}
             Err(finding) => return Err(self.rolled_back(&finding)),
         }
-        Ok(answer)
+        answer
+            .into_result(request.prev_log_id, request.last_log_id())
+            .ok_or_else(|| unreachable(format!("the answer {answer:?} does not fit the request")))
     }
 
     async fn has_entry(&self, id: LogId) -> bool {
@@ -165,8 +168,7 @@ impl<C: ReplicaTypes> Link<C> {
         }
         let request =
             AppendEntriesRequest { vote, prev_log_id: Some(id), entries: Vec::new(), leader_commit: None };
-        Ok(matches!(self.append(request, APPEND_TIMEOUT).await?, AppendEntriesResponse::Success)
-            .then_some(id))
+        Ok(self.append(request, APPEND_TIMEOUT).await?.is_ok().then_some(id))
     }
 
     async fn answer<T: DeserializeOwned>(
@@ -190,7 +192,7 @@ impl<C: ReplicaTypes> RaftNetworkV2<C> for Link<C> {
         &mut self,
         request: AppendEntriesRequest<C>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
+    ) -> Result<AppendResult<C>, RPCError<C>> {
         let Some(last) = request.entries.last().map(|entry| entry.log_id) else {
             return self.append(request, option.hard_ttl()).await;
         };
@@ -201,8 +203,8 @@ impl<C: ReplicaTypes> RaftNetworkV2<C> for Link<C> {
         let serves_reads =
             self.network.machine.applied().is_some_and(|id| id.leader_id.term >= request.vote.leader_id.term);
         match self.search.as_mut().map(|search| search.step(request.prev_log_id, last, serves_reads)) {
-            Some(Step::HasEntries) => Ok(AppendEntriesResponse::Success),
-            Some(Step::HasPrevious) => Ok(AppendEntriesResponse::PartialSuccess(request.prev_log_id)),
+            Some(Step::HasEntries) => Ok(Ok(Some(last))),
+            Some(Step::HasPrevious) => Ok(Ok(request.prev_log_id)),
             Some(Step::Send) | None => self.append(request, APPEND_TIMEOUT).await,
         }
     }
@@ -212,7 +214,7 @@ impl<C: ReplicaTypes> RaftNetworkV2<C> for Link<C> {
         request: VoteRequest<C>,
         option: RPCOption,
     ) -> Result<VoteResponse<C>, RPCError<C>> {
-        let (mut client, message) = (self.client()?, self.message(&request)?);
+        let (mut client, message) = (self.client()?, self.message(&Candidacy::of(&request))?);
         let answer: VoteResponse<C> = self.answer(client.vote(message), option.hard_ttl()).await?;
         if answer.vote_granted {
             self.record(request.vote.leader_id.term, None);
@@ -230,7 +232,7 @@ impl<C: ReplicaTypes> RaftNetworkV2<C> for Link<C> {
         request: VoteRequest<C>,
         option: RPCOption,
     ) -> Result<VoteResponse<C>, RPCError<C>> {
-        let (mut client, message) = (self.client()?, self.message(&request)?);
+        let (mut client, message) = (self.client()?, self.message(&Candidacy::of(&request))?);
         self.answer(client.pre_vote(message), option.hard_ttl()).await
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use openraft::alias::SnapshotOf;
 use openraft::errors::RaftError;
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use planted::Bug;
 use proto::peer::v1::peer_server::{Peer, PeerServer};
 use proto::peer::v1::{
@@ -39,6 +39,7 @@ use crate::rollback::promises::{Promise, Promises};
 use crate::transport::codec::{self, MAX_MESSAGE_BYTES};
 use crate::transport::identity::{RequireRole, Role, RoleKind, caller};
 use crate::transport::network::SnapshotHeader;
+use crate::transport::wire::{Appended, Candidacy};
 
 /// Upper limit of the time that a forwarded request may ask for.
 const MAX_REQUEST_TIMEOUT: Duration = Duration::from_millis(60_000);
@@ -77,7 +78,7 @@ impl<C: ReplicaTypes> Message for AppendEntriesRequest<C> {
     }
 }
 
-impl<C: ReplicaTypes> Message for VoteRequest<C> {
+impl Message for Candidacy {
     fn vote(&self) -> &Vote {
         &self.vote
     }
@@ -297,24 +298,41 @@ impl<C: ReplicaTypes> Peer for PeerService<C> {
             return Err(Status::failed_precondition(problem));
         }
         self.parts.disk.record_sender(&request.vote);
-        reply(self.parts.local.consensus.call(|raft| async move { raft.append_entries(request).await }).await)
+        let last = request.last_log_id();
+        let result =
+            self.parts.local.consensus.call(|raft| async move { raft.append_entries(request).await });
+        reply(result.await.map(|result| Appended::of(result, last)))
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Answer<RaftReply> {
-        let request: VoteRequest<C> = self.accept(&caller(&request)?, request.into_inner())?;
+        let request: Candidacy = self.accept(&caller(&request)?, request.into_inner())?;
         if let Some(refusal) = self.parts.disk.refuse_vote(&request) {
             return reply(Ok::<_, Infallible>(refusal));
         }
         self.parts.disk.record_sender(&request.vote);
-        reply(self.parts.local.consensus.call(|raft| async move { raft.vote(request).await }).await)
+        let answer = self.parts.local.consensus.call(|raft| async move {
+            let leased = if request.overrides_lease {
+                Some(raft.with_raft_state(|state| *state.vote_ref()).await?)
+            } else {
+                None
+            };
+            raft.vote(request.into_request(leased)).await
+        });
+        reply(answer.await)
     }
 
     async fn pre_vote(&self, request: Request<RaftMessage>) -> Answer<RaftReply> {
-        let request: VoteRequest<C> = self.accept(&caller(&request)?, request.into_inner())?;
+        let request: Candidacy = self.accept(&caller(&request)?, request.into_inner())?;
         if let Some(refusal) = self.parts.disk.refuse_vote(&request) {
             return reply(Ok::<_, Infallible>(refusal));
         }
-        reply(self.parts.local.consensus.call(|raft| async move { raft.pre_vote(request).await }).await)
+        reply(
+            self.parts
+                .local
+                .consensus
+                .call(|raft| async move { raft.pre_vote(request.into_request(None)).await })
+                .await,
+        )
     }
 
     async fn transfer_leader(&self, request: Request<RaftMessage>) -> Answer<RaftReply> {

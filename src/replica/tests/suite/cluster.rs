@@ -147,10 +147,10 @@ async fn a_leaders_proposal_is_bound_to_its_term() {
             .run(move |replica| async move { replica.propose_as_leader(term, register(term as usize)).await })
     };
     assert_eq!(propose(leader, term).await.unwrap(), Response::Done);
-    assert!(matches!(propose(leader, term + 1).await, Err(ProposeError::NotLeader { .. })));
-    assert!(matches!(propose(leader, term - 1).await, Err(ProposeError::NotLeader { .. })));
+    std::assert_matches!(propose(leader, term + 1).await, Err(ProposeError::NotLeader { .. }));
+    std::assert_matches!(propose(leader, term - 1).await, Err(ProposeError::NotLeader { .. }));
     let follower = cluster.follower().await;
-    assert!(matches!(propose(follower, term).await, Err(ProposeError::NotLeader { .. })));
+    std::assert_matches!(propose(follower, term).await, Err(ProposeError::NotLeader { .. }));
     assert_eq!(cluster.count(follower).await.unwrap(), 1);
 }
 

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use bincode::Options;
 use openraft::alias::LeaderIdOf;
-use openraft::raft::VoteRequest;
 use openraft::vote::{RaftLeaderId, RaftVote};
 use proto::peer::v1::peer_client::PeerClient;
 use proto::peer::v1::{AdoptRequest, IdentifyRequest, JoinRequest, ProposeRequest, RaftMessage};
@@ -130,7 +129,8 @@ async fn messages_for_another_replica_or_cluster_are_refused() {
 pub(crate) fn vote_request(id: u64) -> Vec<u8> {
     let vote = Vote::from_leader_id(LeaderIdOf::<TypeConfig>::new(1, id), false);
     let options = bincode::DefaultOptions::new().with_fixint_encoding();
-    options.serialize(&VoteRequest::<TypeConfig>::new(vote, None)).unwrap()
+    let (last_entry, overrides_lease) = (None::<storage::LogId>, false);
+    options.serialize(&(vote, last_entry, overrides_lease)).unwrap()
 }
 
 /// A replica on a copy of another one's directory would use its ID.

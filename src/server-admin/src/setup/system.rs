@@ -114,6 +114,6 @@ pub(super) fn append(path: &Path, line: &str) -> Result<()> {
     if content.last().is_some_and(|last| *last != b'\n') {
         content.push(b'\n');
     }
-    content.extend(line.bytes().chain([b'\n']));
+    content.extend(line.bytes().chain(*b"\n"));
     write(path, &content, fs::metadata(path).map_or(0o644, |found| found.permissions().mode()))
 }

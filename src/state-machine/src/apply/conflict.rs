@@ -200,7 +200,7 @@ mod tests {
         assert!(ledger.holders().is_empty());
         return_of_the_original(&mut ledger);
         assert_eq!((ledger.holders(), reassigned(&ledger)), (vec!["a"], Some(false)));
-        assert!(matches!(ledger.publish("b", EXT4_RWO).refusal(), Refusal::AttachedElsewhere { .. }));
+        std::assert_matches!(ledger.publish("b", EXT4_RWO).refusal(), Refusal::AttachedElsewhere { .. });
     }
 
     #[test]
@@ -228,7 +228,7 @@ mod tests {
         }
         // The clone is shut down; the original keeps registering.
         ledger.pass_seconds(59);
-        assert!(matches!(ledger.reboot("a", "boot-2", "boot-1").refusal(), Refusal::TwoMachines { .. }));
+        std::assert_matches!(ledger.reboot("a", "boot-2", "boot-1").refusal(), Refusal::TwoMachines { .. });
         ledger.pass_seconds(1);
         assert_eq!(ledger.reboot("a", "boot-2", "boot-1"), Response::Done);
         assert_eq!(ledger.unpublish("a"), Response::Revoking { nodes: vec![node("a")] });
@@ -244,7 +244,7 @@ mod tests {
         ledger.pass_seconds(60);
         assert_eq!(ledger.register("a", "boot-2", 0), Response::Done, "the clone stays");
         let moment = ledger.moment("boot-2");
-        assert!(matches!(ledger.report_off("a", moment).refusal(), Refusal::OnOtherMachine { .. }));
+        std::assert_matches!(ledger.report_off("a", moment).refusal(), Refusal::OnOtherMachine { .. });
         ledger.unpublish("a");
         assert_eq!(ledger.reboot("a", "boot-2", "boot-3"), Response::Done);
         assert_eq!(ledger.holders(), ["a"], "and neither does its reboot");
@@ -261,7 +261,7 @@ mod tests {
         ledger.pass_seconds(60);
         ledger.register("a", "boot-2", 0);
         let moment = ledger.moment("boot-2");
-        assert!(matches!(ledger.report_off("a", moment).refusal(), Refusal::OnOtherMachine { .. }));
+        std::assert_matches!(ledger.report_off("a", moment).refusal(), Refusal::OnOtherMachine { .. });
         assert_eq!(ledger.holders(), ["a"]);
         // An operator confirms that both are off.
         let (up_to, message_count) = (generation, ledger.state.nodes()[&node("a")].message_count);
@@ -278,12 +278,12 @@ mod tests {
         let beside =
             |boot: &str| Command::DuplicateNodeSeen { node: node("a"), boot: BootId::parse(boot).unwrap() };
         assert_eq!(ledger.apply(beside("boot-2")), Response::Done);
-        assert!(matches!(ledger.apply(beside("boot-1")).refusal(), Refusal::OtherBoot { .. }));
+        std::assert_matches!(ledger.apply(beside("boot-1")).refusal(), Refusal::OtherBoot { .. });
         // The original does not report for long, and the clone registers under the name.
         assert_eq!(ledger.reboot("a", "boot-1", "boot-2"), Response::Done);
         ledger.unpublish("a");
         let moment = ledger.moment("boot-2");
-        assert!(matches!(ledger.report_off("a", moment).refusal(), Refusal::OnOtherMachine { .. }));
+        std::assert_matches!(ledger.report_off("a", moment).refusal(), Refusal::OnOtherMachine { .. });
         assert_eq!(ledger.holders(), ["a"]);
         // Neither does the clone's own reboot.
         assert_eq!(ledger.reboot("a", "boot-2", "boot-3"), Response::Done);
@@ -315,7 +315,7 @@ mod tests {
         let mut ledger = cloned();
         assert_eq!(ledger.unpublish("a"), Response::Done);
         assert_eq!(ledger.reboot("a", "boot-2", "boot-3"), Response::Done);
-        assert!(matches!(ledger.reboot("a", "boot-3", "boot-1").refusal(), Refusal::TwoMachines { .. }));
+        std::assert_matches!(ledger.reboot("a", "boot-3", "boot-1").refusal(), Refusal::TwoMachines { .. });
         assert_eq!((ledger.holders(), reassigned(&ledger)), (vec!["a"], Some(false)));
     }
 

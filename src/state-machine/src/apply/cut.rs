@@ -155,7 +155,7 @@ mod tests {
         assert_eq!(steps(&ledger), [StepKind::Cut { node: node("a") }]);
         let problem = problem(ProblemKind::Unavailable);
         ledger.apply(Command::CutFailed { volume: volume(V), node: node("a"), generation, problem });
-        assert!(matches!(ledger.publish("b", EXT4_RWO).refusal(), Refusal::AttachedElsewhere { .. }));
+        std::assert_matches!(ledger.publish("b", EXT4_RWO).refusal(), Refusal::AttachedElsewhere { .. });
         ledger.apply(confirmed("a", Generation(generation.0 - 1))).refusal();
 
         assert_eq!(ledger.apply(confirmed("a", generation)), Response::Done);
@@ -170,7 +170,7 @@ mod tests {
         ledger.apply(cut("a", generation, CutReason::NoAnswer)).refusal();
         assert_eq!(ledger.apply(cut("a", generation, operator())), revoking("a"));
         ledger.apply(confirmed("a", generation));
-        assert!(matches!(ledger.publish("a", EXT4_RWO).refusal(), Refusal::ForceDetached { .. }));
+        std::assert_matches!(ledger.publish("a", EXT4_RWO).refusal(), Refusal::ForceDetached { .. });
     }
 
     #[test]
@@ -243,9 +243,7 @@ mod tests {
             let command = ledger.state.processors_to_record(&node("a"), &boot, count).unwrap();
             assert_eq!(ledger.apply(command), Response::Done);
             assert_eq!(ledger.state.processors_to_record(&node("a"), &boot, count), None);
-            assert!(
-                matches!(steps(&ledger)[..], [StepKind::Attach { io_queues, .. }] if io_queues == expected)
-            );
+            std::assert_matches!(steps(&ledger)[..], [StepKind::Attach { io_queues, .. }] if io_queues == expected);
         }
         let late =
             Command::RecordProcessors { node: node("a"), boot: BootId::parse("earlier").unwrap(), count: 1 };

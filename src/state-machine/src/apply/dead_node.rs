@@ -205,9 +205,9 @@ mod tests {
         let late = recover(&ledger, "db", &[V]);
         ledger.connect("a", EXT4_RWO);
         let before = ledger.state.clone();
-        assert!(matches!(ledger.apply(late).refusal(), Refusal::NodeStillReports { .. }));
+        std::assert_matches!(ledger.apply(late).refusal(), Refusal::NodeStillReports { .. });
         let foreign = recover(&ledger, "db", &[V, "pvc-of-another-installation"]);
-        assert!(matches!(ledger.apply(foreign).refusal(), Refusal::VolumeNotFound { .. }));
+        std::assert_matches!(ledger.apply(foreign).refusal(), Refusal::VolumeNotFound { .. });
         assert_eq!(ledger.state, before);
 
         let mut routeros = Ledger::with_volume();

@@ -231,10 +231,10 @@ mod tests {
         );
         done(&mut ledger, piece(State::default(), Some(0)));
         assert!(!ledger.state.is_importing());
-        assert!(matches!(
+        std::assert_matches!(
             Ledger::with_volume().apply(Command::BeginRestore).refusal(),
             Refusal::Unsound { .. }
-        ));
+        );
     }
 
     #[test]
@@ -273,14 +273,14 @@ mod tests {
             generation,
             problem: problem(ProblemKind::Superseded),
         };
-        assert!(matches!(lost.apply(abandon()).refusal(), Refusal::StaleOperation { .. }));
+        std::assert_matches!(lost.apply(abandon()).refusal(), Refusal::StaleOperation { .. });
 
         let mut ledger = restored(&lost.state);
         let kinds = |ledger: &Ledger| Vec::from_iter(ledger.steps().into_iter().map(|step| step.kind));
         let phases = [VolumePhase::Deleting, VolumePhase::Creating { slot_was_free: false }];
         assert_eq!(kinds(&ledger), phases.map(|phase| StepKind::Adopt { phase }));
         done(&mut ledger, abandon());
-        assert!(matches!(ledger.state.operation(&volume(V), generation), OperationStatus::Abandoned(_)));
+        std::assert_matches!(ledger.state.operation(&volume(V), generation), OperationStatus::Abandoned(_));
         ledger.apply(Command::DeleteVolume { volume: volume(V), claim: None });
         assert_eq!(kinds(&ledger)[0], StepKind::Delete);
     }

@@ -53,9 +53,9 @@ mod tests {
     #[test]
     fn a_missing_or_unfinished_volume_is_refused() {
         let mut ledger = Ledger::of_new_version();
-        assert!(matches!(ledger.apply(change(&[])).refusal(), Refusal::VolumeNotFound { .. }));
+        std::assert_matches!(ledger.apply(change(&[])).refusal(), Refusal::VolumeNotFound { .. });
         ledger.create(V, 1);
-        assert!(matches!(ledger.apply(change(&[])).refusal(), Refusal::VolumeBusy { .. }));
+        std::assert_matches!(ledger.apply(change(&[])).refusal(), Refusal::VolumeBusy { .. });
     }
 
     #[test]

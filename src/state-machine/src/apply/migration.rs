@@ -127,7 +127,7 @@ mod tests {
         ledger.pass_seconds(300);
         assert_eq!(reap(&mut ledger, 1, "b"), Response::Revoking { nodes: vec![node("b")] });
         assert_eq!(phase(&ledger), "Reaping");
-        assert!(matches!(ledger.publish("c", BLOCK_RWX).refusal(), Refusal::TwoNodesAlready { .. }));
+        std::assert_matches!(ledger.publish("c", BLOCK_RWX).refusal(), Refusal::TwoNodesAlready { .. });
         let moment = ledger.moment("boot-1");
         ledger.report_off("b", moment);
         let ended = &ledger.state.ended_migrations()[0];
@@ -136,7 +136,7 @@ mod tests {
             .map(|outcome| ledger.state.migrations_ended(outcome));
         assert_eq!(ended_so, [0, 0, 1]);
         assert_eq!((ended.decided_by.as_str(), ended.evidence.as_str()), ("a test", "it says so"));
-        assert!(matches!(ledger.publish("b", BLOCK_RWX).refusal(), Refusal::ForceDetached { .. }));
+        std::assert_matches!(ledger.publish("b", BLOCK_RWX).refusal(), Refusal::ForceDetached { .. });
         ledger.grant("c", BLOCK_RWX);
     }
 
@@ -202,7 +202,7 @@ mod tests {
         let mut ledger = migrating();
         ledger.pass_seconds(300);
         ledger.unpublish("a");
-        assert!(matches!(reap(&mut ledger, 1, "a"), Response::Revoking { .. }));
+        std::assert_matches!(reap(&mut ledger, 1, "a"), Response::Revoking { .. });
         let moment = ledger.moment("boot-1");
         ledger.report_off("a", moment);
         assert_eq!(ledger.volume().force_detached.len(), 0, "Kubernetes would not detach it again");

@@ -218,10 +218,10 @@ mod tests {
         assert!(granting.to_string().contains("not granted yet"), "{granting}");
         let generation = ledger.grant("a", EXT4_RWO);
         let other = Generation(generation.0 + 1);
-        assert!(matches!(
+        std::assert_matches!(
             ledger.permit("a", other, moment.clone()).refusal(),
             Refusal::AttachmentGone { .. }
-        ));
+        );
         assert_eq!(ledger.permit("a", generation, moment), Response::Done);
         assert_eq!(connection(&ledger, "a"), Connection::Permitted);
         ledger.unpublish("a");
@@ -237,7 +237,7 @@ mod tests {
         let late = ledger.moment("boot-1");
         let again = ledger.moment("boot-1");
         ledger.permit("a", generation, again);
-        assert!(matches!(ledger.report_off("a", late).refusal(), Refusal::StaleReport { .. }));
+        std::assert_matches!(ledger.report_off("a", late).refusal(), Refusal::StaleReport { .. });
         assert_eq!(ledger.unpublish("a"), Response::Revoking { nodes: vec![node("a")] });
     }
 
@@ -257,7 +257,7 @@ mod tests {
         let late = ledger.moment("boot-1");
         let off = ledger.moment("boot-1");
         ledger.report_off("a", off);
-        assert!(matches!(ledger.permit("a", generation, late).refusal(), Refusal::StaleReport { .. }));
+        std::assert_matches!(ledger.permit("a", generation, late).refusal(), Refusal::StaleReport { .. });
         assert_eq!(connection(&ledger, "a"), Connection::Disconnected);
     }
 
@@ -275,7 +275,7 @@ mod tests {
     #[test]
     fn a_stale_registration_changes_nothing() {
         let mut ledger = Ledger::with_volume();
-        assert!(matches!(ledger.register("a", "boot-2", 0).refusal(), Refusal::OtherBoot { .. }));
+        std::assert_matches!(ledger.register("a", "boot-2", 0).refusal(), Refusal::OtherBoot { .. });
         ledger.reboot("a", "boot-1", "boot-2");
         let generation = ledger.grant("a", EXT4_RWO);
         let moment = ledger.moment("boot-2");
@@ -290,7 +290,7 @@ mod tests {
         }
         assert_eq!(connection(&ledger, "a"), Connection::Permitted);
         let past = ledger.moment("boot-1");
-        assert!(matches!(ledger.report_off("a", past).refusal(), Refusal::StaleReport { .. }));
+        std::assert_matches!(ledger.report_off("a", past).refusal(), Refusal::StaleReport { .. });
         assert_eq!(
             connection(&ledger, "a"),
             Connection::Permitted,
@@ -310,7 +310,7 @@ mod tests {
             max_volumes: 0,
         };
         let replaces = BootId::parse("boot-1").ok();
-        assert!(matches!(ledger.apply(other(replaces.clone())).refusal(), Refusal::OtherMachine { .. }));
+        std::assert_matches!(ledger.apply(other(replaces.clone())).refusal(), Refusal::OtherMachine { .. });
         assert_eq!(connection(&ledger, "a"), Connection::Permitted);
         let moment = ledger.moment("boot-1");
         ledger.report_off("a", moment);
@@ -339,6 +339,6 @@ mod tests {
     fn an_unregistered_node_is_unknown() {
         let mut ledger = Ledger::with_volume();
         let moment = ledger.moment("boot-1");
-        assert!(matches!(ledger.report_off("z", moment).refusal(), Refusal::NodeNotFound { .. }));
+        std::assert_matches!(ledger.report_off("z", moment).refusal(), Refusal::NodeNotFound { .. });
     }
 }

@@ -160,7 +160,7 @@ mod tests {
         let mut ledger = Ledger::with_volume();
         let up_to = ledger.connect("a", BLOCK_RWX);
         off(&mut ledger, "a", None, up_to);
-        assert!(matches!(ledger.publish("a", BLOCK_RWX).refusal(), Refusal::ForceDetached { .. }));
+        std::assert_matches!(ledger.publish("a", BLOCK_RWX).refusal(), Refusal::ForceDetached { .. });
         assert_eq!(ledger.unpublish("a"), Response::Done);
         ledger.grant("a", BLOCK_RWX);
     }
@@ -181,7 +181,7 @@ mod tests {
         let up_to = ledger.connect("a", BLOCK_RWX);
         off(&mut ledger, "a", None, up_to);
         let moment = ledger.moment("boot-1");
-        assert!(matches!(ledger.permit("a", up_to, moment).refusal(), Refusal::AttachmentGone { .. }));
+        std::assert_matches!(ledger.permit("a", up_to, moment).refusal(), Refusal::AttachmentGone { .. });
     }
 
     #[test]
@@ -212,6 +212,6 @@ mod tests {
         off(&mut ledger, "b", None, up_to);
         let ended = &ledger.state.ended_migrations()[0];
         assert_eq!((ended.outcome, ended.decided_by.as_str()), (MigrationOutcome::Timeout, "x"));
-        assert!(matches!(ledger.publish("b", BLOCK_RWX).refusal(), Refusal::ForceDetached { .. }));
+        std::assert_matches!(ledger.publish("b", BLOCK_RWX).refusal(), Refusal::ForceDetached { .. });
     }
 }

@@ -210,7 +210,7 @@ mod tests {
 
         let expand = Command::ExpandVolume { volume: volume(V), required: size(4), limit_bytes: None };
         let second = ledger.apply(expand).generation();
-        assert!(matches!(ledger.apply(update(first, 9)).refusal(), Refusal::StaleOperation { .. }));
-        assert!(matches!(ledger.apply(update(second, 9)).refusal(), Refusal::VolumeBusy { .. }));
+        std::assert_matches!(ledger.apply(update(first, 9)).refusal(), Refusal::StaleOperation { .. });
+        std::assert_matches!(ledger.apply(update(second, 9)).refusal(), Refusal::VolumeBusy { .. });
     }
 }

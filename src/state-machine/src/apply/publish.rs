@@ -772,7 +772,7 @@ mod tests {
                 let late = ledger.permit("a", old, moment).refusal();
                 assert!(matches!(late, Refusal::AttachmentGone { .. }), "{name}, {mode}: {late}");
                 // Until Kubernetes has detached it there, it is not attached there again.
-                assert!(matches!(ledger.publish("a", mode).refusal(), Refusal::ForceDetached { .. }));
+                std::assert_matches!(ledger.publish("a", mode).refusal(), Refusal::ForceDetached { .. });
                 assert_eq!(ledger.unpublish("a"), Response::Done);
                 assert_eq!(ledger.holders(), ["b"], "{name}, {mode}");
             }
@@ -821,7 +821,7 @@ mod tests {
         );
         let Response::Revoking { nodes } = response else { return response };
         let (node, generation) = (nodes[0].clone(), ledger.volume().attachments[&nodes[0]].generation);
-        assert!(matches!(returning(ledger, node.as_str()).refusal(), Refusal::BeingRevoked { .. }));
+        std::assert_matches!(returning(ledger, node.as_str()).refusal(), Refusal::BeingRevoked { .. });
         ledger.apply(Command::CutConfirmed { volume: volume(V), node, generation });
         publish(ledger)
     }
@@ -845,12 +845,12 @@ mod tests {
             let mut ledger = moved_to_b(cuts);
             ledger.connect("b", BLOCK_RWX);
             let before = ledger.state.clone();
-            assert!(matches!(returning(&mut ledger, "a").refusal(), Refusal::NotMigrating { .. }));
+            std::assert_matches!(returning(&mut ledger, "a").refusal(), Refusal::NotMigrating { .. });
             assert_eq!(ledger.state, before, "the mark stays");
 
             use_and_leave(&mut ledger, "b");
             let without_pod = ledger.publish_as("a", BLOCK_RWX, seen(VmiObservation::NotMigrating));
-            assert!(matches!(without_pod.refusal(), Refusal::ForceDetached { .. }));
+            std::assert_matches!(without_pod.refusal(), Refusal::ForceDetached { .. });
             assert!(attached(&through_cut(&mut ledger, |ledger| returning(ledger, "a"))));
             assert_eq!(ledger.holders(), ["a"]);
             assert!(ledger.volume().force_detached.keys().eq([&node("b")]));
@@ -899,7 +899,7 @@ mod tests {
             ledger.unpublish("b");
             detach(&mut ledger);
             assert!(ledger.holders().is_empty() && !ledger.state.may_return_to(&volume(V), &node("a")));
-            assert!(matches!(returning(&mut ledger, "a").refusal(), Refusal::ForceDetached { .. }));
+            std::assert_matches!(returning(&mut ledger, "a").refusal(), Refusal::ForceDetached { .. });
         }
     }
 
@@ -988,7 +988,7 @@ mod tests {
         let confirmed = Command::ExportConfirmed { volume: volume(V), node: node("a"), generation };
         assert_eq!(ledger.apply(confirmed), Response::Done);
         assert_eq!(ledger.volume().attachments[&node("a")].problem, None);
-        assert!(matches!(ledger.apply(failed).refusal(), Refusal::AttachmentGone { .. }));
+        std::assert_matches!(ledger.apply(failed).refusal(), Refusal::AttachmentGone { .. });
     }
 
     #[test]
@@ -998,7 +998,7 @@ mod tests {
         ledger.unpublish("a");
         ledger.publish("a", BLOCK_RWX);
         let late = Command::ExportConfirmed { volume: volume(V), node: node("a"), generation: old };
-        assert!(matches!(ledger.apply(late).refusal(), Refusal::AttachmentGone { .. }));
+        std::assert_matches!(ledger.apply(late).refusal(), Refusal::AttachmentGone { .. });
         assert_eq!(ledger.volume().attachments[&node("a")].phase, AttachmentPhase::Granting);
     }
 

@@ -364,7 +364,7 @@ mod tests {
             Response::Exists { size: size(1) }
         );
         assert_eq!(ledger.create(V, 1), Response::Exists { size: size(1) }, "a repeated request");
-        assert!(matches!(ledger.publish("b", EXT4_RWO).refusal(), Refusal::AttachedElsewhere { .. }));
+        std::assert_matches!(ledger.publish("b", EXT4_RWO).refusal(), Refusal::AttachedElsewhere { .. });
         assert_eq!(ledger.unpublish("a"), Response::Revoking { nodes: vec![node("a")] }, "there is no proof");
         let moment = ledger.moment("boot-1");
         ledger.report_off("a", moment);
@@ -454,7 +454,7 @@ mod tests {
         let same = found(&[("a", 0, BLOCK_RWX)], None);
         assert_eq!(adopt(&mut ledger, same.clone()), Response::Exists { size: size(1) });
         let larger = Volume { size: size(2), ..same };
-        assert!(matches!(adopt(&mut ledger, larger).refusal(), Refusal::VolumeDiffers { .. }));
+        std::assert_matches!(adopt(&mut ledger, larger).refusal(), Refusal::VolumeDiffers { .. });
         assert_eq!(ledger.state, before);
     }
 

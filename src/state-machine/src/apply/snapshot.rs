@@ -369,9 +369,7 @@ mod tests {
         let create = Command::CreateSnapshot { id, volumes, reserved_percent: Some(10) };
         assert_eq!(create.since_version(), 7);
         let generation = ledger.apply(create).generation();
-        assert!(
-            matches!(&plan(&ledger.state)[..], [Step::Snapshot(step)] if step.reserved_percent == Some(10))
-        );
+        std::assert_matches!(&plan(&ledger.state)[..], [Step::Snapshot(step)] if step.reserved_percent == Some(10));
         ledger.apply(taken(&single(), generation, &[V], 7));
         let mut restore = clone(Source::Snapshot(single()), 1, None);
         if let Command::CreateVolume { parameters, .. } = &mut restore {
@@ -389,7 +387,10 @@ mod tests {
         let readers = AttachmentMode { access_mode: AccessMode::MultiNodeReaderOnly, ..EXT4_RWO };
         assert_eq!(publish("a", readers).since_version(), 7);
         ledger.apply(publish("a", readers)).generation();
-        assert!(matches!(ledger.apply(publish("b", readers)).refusal(), Refusal::AttachedElsewhere { .. }));
+        std::assert_matches!(
+            ledger.apply(publish("b", readers)).refusal(),
+            Refusal::AttachedElsewhere { .. }
+        );
     }
 
     fn delete(ledger: &mut Ledger, id: &str) {
@@ -407,7 +408,7 @@ mod tests {
         let restore = clone(Source::Snapshot(single()), 2, None);
         let generation = ledger.apply(restore.clone()).generation();
         let deletion = Command::DeleteSnapshot { id: single() };
-        assert!(matches!(ledger.apply(deletion.clone()).refusal(), Refusal::BeingCopied { .. }));
+        std::assert_matches!(ledger.apply(deletion.clone()).refusal(), Refusal::BeingCopied { .. });
         ledger.created(CLONE, generation);
         let generation = ledger.apply(deletion.clone()).generation();
         ledger.apply(Command::SnapshotDeleted { id: single(), generation });
@@ -422,7 +423,7 @@ mod tests {
             ledger.apply(copy).generation();
             let expansion = Command::ExpandVolume { volume: volume(V), required: size(2), limit_bytes: None };
             for change in [expansion, Command::DeleteVolume { volume: volume(V), claim: None }] {
-                assert!(matches!(ledger.apply(change).refusal(), Refusal::BeingCopied { .. }));
+                std::assert_matches!(ledger.apply(change).refusal(), Refusal::BeingCopied { .. });
             }
             ledger.grant("a", EXT4_RWO);
         }
@@ -437,7 +438,7 @@ mod tests {
         let generation = ledger.apply(expansion.clone()).generation();
         let copies = [create(&single(), &[V]), clone(Source::Volume(volume(V)), 1, None)];
         for copy in copies.clone() {
-            assert!(matches!(ledger.apply(copy).refusal(), Refusal::VolumeBusy { .. }));
+            std::assert_matches!(ledger.apply(copy).refusal(), Refusal::VolumeBusy { .. });
         }
         ledger.apply(Command::SetClusterVersion { version: 8 });
         for copy in copies {
@@ -482,12 +483,12 @@ mod tests {
         take(&mut ledger, &single(), &[V]);
         let generation = ledger.apply(clone(Source::Volume(volume(V)), 1, None)).generation();
         ledger.created(CLONE, generation);
-        assert!(matches!(
+        std::assert_matches!(
             ledger.apply(create(&single(), &[CLONE])).refusal(),
             Refusal::SnapshotDiffers { .. }
-        ));
+        );
         for other in [ledger.create(CLONE, 1), ledger.apply(clone(Source::Snapshot(single()), 1, None))] {
-            assert!(matches!(other.refusal(), Refusal::VolumeDiffers { .. }));
+            std::assert_matches!(other.refusal(), Refusal::VolumeDiffers { .. });
         }
 
         delete(&mut ledger, CLONE);
@@ -500,7 +501,7 @@ mod tests {
     fn a_clone_is_never_smaller_than_its_source() {
         let (mut ledger, source) = (Ledger::with_volume(), Source::Volume(volume(V)));
         let refusal = ledger.apply(clone(source.clone(), 0, Some(1 << 20))).refusal();
-        assert!(matches!(refusal, Refusal::SourceTooLarge { .. }));
+        std::assert_matches!(refusal, Refusal::SourceTooLarge { .. });
         ledger.apply(clone(source, 0, None));
         assert_eq!(ledger.state.volumes()[&volume(CLONE)].size, size(1));
     }
@@ -536,7 +537,7 @@ mod tests {
         let generation = ledger.apply(Command::DeleteSnapshot { id: second.clone() }).generation();
         ledger.apply(Command::DeleteSnapshot { id: first.clone() }).generation();
         let restore = clone(Source::Snapshot(second.clone()), 1, None);
-        assert!(matches!(ledger.apply(restore.clone()).refusal(), Refusal::SnapshotBusy { .. }));
+        std::assert_matches!(ledger.apply(restore.clone()).refusal(), Refusal::SnapshotBusy { .. });
         for (member, of) in [(&first, V), (&second, "pvc-second")] {
             let problem = problem(ProblemKind::Rejected);
             ledger.apply(Command::SnapshotFailed {
@@ -553,8 +554,11 @@ mod tests {
             assert_eq!(ledger.apply(Command::DeleteSnapshot { id: member.clone() }), Response::Done);
         }
         assert_eq!(plan(&ledger.state), []);
-        assert!(matches!(ledger.apply(restore).refusal(), Refusal::SnapshotNotFound { .. }));
-        assert!(matches!(ledger.apply(create(&group, &GROUPED)).refusal(), Refusal::SnapshotDiffers { .. }));
+        std::assert_matches!(ledger.apply(restore).refusal(), Refusal::SnapshotNotFound { .. });
+        std::assert_matches!(
+            ledger.apply(create(&group, &GROUPED)).refusal(),
+            Refusal::SnapshotDiffers { .. }
+        );
         assert_eq!(ledger.state.snapshot_member(&third).unwrap().volume, &volume("pvc-third"));
         for stale in [&third, &group] {
             ledger.apply(Command::SnapshotDeleted { id: stale.clone(), generation }).refusal();
@@ -570,7 +574,7 @@ mod tests {
     fn a_member_stays_in_its_group_until_the_cluster_version_is_raised() {
         let (mut ledger, group) = with_group(POOL_VERSION - 1);
         let refusal = ledger.apply(Command::DeleteSnapshot { id: group.member(1) }).refusal();
-        assert!(matches!(refusal, Refusal::InGroup { .. }));
+        std::assert_matches!(refusal, Refusal::InGroup { .. });
     }
 
     #[test]
@@ -591,7 +595,7 @@ mod tests {
         let (mut ledger, group) = with_group(POOL_VERSION);
         let member = SnapshotId::parse(&format!("{group}.01")).unwrap();
         let whole = ledger.apply(clone(Source::Snapshot(group.clone()), 1, None));
-        assert!(matches!(whole.refusal(), Refusal::SnapshotNotFound { .. }));
+        std::assert_matches!(whole.refusal(), Refusal::SnapshotNotFound { .. });
 
         let generation = ledger.apply(clone(Source::Snapshot(member), 1, None)).generation();
         ledger.apply(Command::SlotWasFree { volume: volume(CLONE), generation });
@@ -599,10 +603,10 @@ mod tests {
         assert_eq!(ledger.steps()[0].kind, StepKind::Clone { from });
         ledger.apply(Command::DeleteSnapshot { id: group.member(0) }).generation();
         for id in [group.member(1), group] {
-            assert!(matches!(
+            std::assert_matches!(
                 ledger.apply(Command::DeleteSnapshot { id }).refusal(),
                 Refusal::BeingCopied { .. }
-            ));
+            );
         }
     }
 

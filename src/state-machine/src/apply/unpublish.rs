@@ -170,7 +170,10 @@ mod tests {
         ledger.report_off("a", moment);
         assert_eq!(ledger.unpublish("a"), Response::Done);
         let moment = ledger.moment("boot-1");
-        assert!(matches!(ledger.permit("a", generation, moment).refusal(), Refusal::AttachmentGone { .. }));
+        std::assert_matches!(
+            ledger.permit("a", generation, moment).refusal(),
+            Refusal::AttachmentGone { .. }
+        );
     }
 
     #[test]
@@ -218,7 +221,7 @@ mod tests {
             .unwrap()
             .force_detached
             .insert(node("b"), crate::ForceDetachCause::Fault);
-        assert!(matches!(ledger.publish("b", BLOCK_RWX).refusal(), Refusal::ForceDetached { .. }));
+        std::assert_matches!(ledger.publish("b", BLOCK_RWX).refusal(), Refusal::ForceDetached { .. });
         assert_eq!(ledger.unpublish("b"), Response::Done);
         ledger.grant("b", BLOCK_RWX);
     }

@@ -396,7 +396,7 @@ mod tests {
         let generation = ledger.create(V, 1).generation();
         assert_eq!(step(&ledger), Some(StepKind::InspectSlot));
         let early = Command::VolumeCreated { volume: volume(V), generation };
-        assert!(matches!(ledger.apply(early).refusal(), Refusal::StaleOperation { .. }));
+        std::assert_matches!(ledger.apply(early).refusal(), Refusal::StaleOperation { .. });
         ledger.apply(Command::SlotWasFree { volume: volume(V), generation });
         assert_eq!(step(&ledger), Some(StepKind::Create));
         assert_eq!(status(&ledger, generation), OperationStatus::Running);
@@ -412,7 +412,7 @@ mod tests {
         assert_eq!(ledger.create(V, 1), Response::Pending { generation });
         ledger.created(V, generation);
         assert_eq!(ledger.create(V, 1), Response::Exists { size: size(1) });
-        assert!(matches!(ledger.create(V, 2).refusal(), Refusal::VolumeDiffers { .. }));
+        std::assert_matches!(ledger.create(V, 2).refusal(), Refusal::VolumeDiffers { .. });
     }
 
     fn again(limit_bytes: Option<u64>, parameters: VolumeParameters) -> Command {
@@ -438,9 +438,7 @@ mod tests {
         let first = ledger.create(V, 1).generation();
         let revised = VolumeParameters { nvme_port: 4421, ..other_address() };
         let second = ledger.apply(again(None, revised.clone())).generation();
-        assert!(
-            matches!(status(&ledger, first), OperationStatus::Abandoned(p) if p.kind == ProblemKind::Superseded)
-        );
+        std::assert_matches!(status(&ledger, first), OperationStatus::Abandoned(p) if p.kind == ProblemKind::Superseded);
         let late = Command::SlotWasFree { volume: volume(V), generation: first };
         assert!(
             matches!(ledger.apply(late).refusal(), Refusal::StaleOperation { .. }),
@@ -450,7 +448,7 @@ mod tests {
         assert_eq!(ledger.apply(again(None, revised.clone())), Response::Pending { generation: second });
         ledger.apply(Command::SlotWasFree { volume: volume(V), generation: second });
         let moved = VolumeParameters { nvme_port: 4422, ..revised.clone() };
-        assert!(matches!(ledger.apply(again(None, moved)).refusal(), Refusal::VolumeDiffers { .. }));
+        std::assert_matches!(ledger.apply(again(None, moved)).refusal(), Refusal::VolumeDiffers { .. });
         assert_eq!(ledger.volume().parameters, revised, "the appliance may have it on that port");
     }
 
@@ -462,7 +460,10 @@ mod tests {
         ledger.grant("a", EXT4_RWO);
         ledger.unpublish("a");
         assert!(ledger.holders().is_empty());
-        assert!(matches!(ledger.apply(again(None, parameters())).refusal(), Refusal::VolumeDiffers { .. }));
+        std::assert_matches!(
+            ledger.apply(again(None, parameters())).refusal(),
+            Refusal::VolumeDiffers { .. }
+        );
         assert_eq!(ledger.volume().parameters, other_address(), "a node has used them");
     }
 
@@ -470,10 +471,10 @@ mod tests {
     fn entries_below_cluster_version_6_replace_no_parameters() {
         let mut ledger = Ledger::default();
         ledger.create(V, 1);
-        assert!(matches!(
+        std::assert_matches!(
             ledger.apply(again(None, other_address())).refusal(),
             Refusal::VolumeDiffers { .. }
-        ));
+        );
         assert_eq!(ledger.volume().parameters, parameters());
     }
 
@@ -542,12 +543,12 @@ mod tests {
         assert_eq!(ledger.apply(expand(1, None)), Response::Exists { size: size(1) });
         let generation = ledger.apply(expand(3, None)).generation();
         assert_eq!(ledger.apply(expand(3, None)), Response::Pending { generation });
-        assert!(matches!(ledger.apply(expand(4, None)).refusal(), Refusal::VolumeBusy { .. }));
+        std::assert_matches!(ledger.apply(expand(4, None)).refusal(), Refusal::VolumeBusy { .. });
         assert_eq!(step(&ledger), Some(StepKind::Expand { to: size(3) }));
         ledger.apply(Command::VolumeExpanded { volume: volume(V), generation });
         assert_eq!(ledger.volume().size, size(3));
         let limit = Some(size(2).bytes());
-        assert!(matches!(ledger.apply(expand(1, limit)).refusal(), Refusal::LimitExceeded { .. }));
+        std::assert_matches!(ledger.apply(expand(1, limit)).refusal(), Refusal::LimitExceeded { .. });
     }
 
     #[test]
@@ -572,7 +573,7 @@ mod tests {
         ledger.report_off("a", moment);
         let generation = ledger.apply(delete()).generation();
         assert_eq!(ledger.apply(delete()), Response::Pending { generation });
-        assert!(matches!(ledger.create(V, 1).refusal(), Refusal::VolumeBusy { .. }));
+        std::assert_matches!(ledger.create(V, 1).refusal(), Refusal::VolumeBusy { .. });
         ledger.apply(Command::VolumeDeleted { volume: volume(V), generation });
         assert_eq!(status(&ledger, generation), OperationStatus::Gone);
         assert_eq!(ledger.apply(delete()), Response::Done, "idempotent");
@@ -583,14 +584,14 @@ mod tests {
         let mut ledger = Ledger::default();
         let first = ledger.create(V, 1).generation();
         assert_eq!(ledger.apply(delete()), Response::Done, "the driver owns nothing in the slot yet");
-        assert!(matches!(status(&ledger, first), OperationStatus::Abandoned(_)));
+        std::assert_matches!(status(&ledger, first), OperationStatus::Abandoned(_));
         let second = ledger.create(V, 1).generation();
         ledger.apply(Command::SlotWasFree { volume: volume(V), generation: second });
         ledger.apply(delete());
         assert_eq!(step(&ledger), Some(StepKind::Delete));
         assert_eq!(status(&ledger, second), OperationStatus::Overtaken);
         let late = Command::VolumeCreated { volume: volume(V), generation: second };
-        assert!(matches!(ledger.apply(late).refusal(), Refusal::StaleOperation { .. }));
+        std::assert_matches!(ledger.apply(late).refusal(), Refusal::StaleOperation { .. });
     }
 
     #[test]
@@ -601,10 +602,10 @@ mod tests {
         let generation = ledger.create(V, 1).generation();
         ledger.created(V, generation);
         let late = Command::VolumeDeleted { volume: volume(V), generation: deletion };
-        assert!(matches!(ledger.apply(late.clone()).refusal(), Refusal::StaleOperation { .. }));
+        std::assert_matches!(ledger.apply(late.clone()).refusal(), Refusal::StaleOperation { .. });
         assert_eq!(ledger.volume().phase, VolumePhase::Ready);
         ledger.apply(delete());
-        assert!(matches!(ledger.apply(late).refusal(), Refusal::StaleOperation { .. }));
+        std::assert_matches!(ledger.apply(late).refusal(), Refusal::StaleOperation { .. });
         assert_eq!(
             ledger.volume().phase,
             VolumePhase::Deleting,
@@ -626,6 +627,6 @@ mod tests {
             tenant: None,
         };
         assert_eq!(create.since_version(), 7);
-        assert!(matches!(Ledger::with_volume().apply(create).refusal(), Refusal::VolumeDiffers { .. }));
+        std::assert_matches!(Ledger::with_volume().apply(create).refusal(), Refusal::VolumeDiffers { .. });
     }
 }

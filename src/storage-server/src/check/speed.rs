@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use rand::Rng;
+use rand::RngExt;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::ReadWriteFlags;
 

@@ -73,7 +73,7 @@ impl Nvmet {
 
     /// The host, the subsystem and the port.
     fn groups_of_probe(&self, name: &str) -> (PathBuf, PathBuf, PathBuf) {
-        let port = name.strip_prefix(PREFIX).unwrap_or(name);
+        let port = name.trim_prefix(PREFIX);
         (self.host_group(name), self.root.join("subsystems").join(name), self.root.join("ports").join(port))
     }
 }

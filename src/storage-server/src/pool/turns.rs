@@ -222,7 +222,7 @@ mod tests {
         let gone = CancellationToken::new();
         let (waiting, ()) = pool.turns.join(Scope::EVERYTHING, || Result::<()>::Ok(())).unwrap();
         gone.cancel();
-        assert!(matches!(caller::on_behalf_of(gone, || waiting.wait()), Err(PoolError::Abandoned)));
+        std::assert_matches!(caller::on_behalf_of(gone, || waiting.wait()), Err(PoolError::Abandoned));
         drop(waiting);
         pool.turns.take(Scope::EXPORTS).unwrap();
     }

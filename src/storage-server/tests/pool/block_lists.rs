@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use backend::BlockQuery;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::fs::{FallocateFlags, fallocate};
 use types::{CopySource, SnapshotId};
 

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::block_lists::{list, query};
 use super::expendable::{image, read_only, restore, settle, take};

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use backend::ImageSource;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::expendable::{image, restore, settle, take};

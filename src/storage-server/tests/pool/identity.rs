@@ -39,8 +39,8 @@ fn of_two_claims_the_first_wins_and_strangers_cannot_even_raise_the_fence() {
         (Claimant { cluster: late.cluster, pool: None }, Change::Create(spec("pvc-1", MIB)));
     for stranger in [Some(&theirs), None] {
         let high = FenceNumber::from_raw(1 << 40);
-        assert!(matches!(pool.raise_fence_for(stranger, high), Err(BackendError::Foreign { .. })));
-        assert!(matches!(pool.change_for(stranger, high, &create), Err(BackendError::Foreign { .. })));
+        std::assert_matches!(pool.raise_fence_for(stranger, high), Err(BackendError::Foreign { .. }));
+        std::assert_matches!(pool.change_for(stranger, high, &create), Err(BackendError::Foreign { .. }));
     }
     assert_eq!(make_for(&pool, &ours, 1, &create), Ok(true));
 }
@@ -88,7 +88,7 @@ fn an_older_copy_admits_no_deposed_leader_and_serves_only_what_is_confirmed() {
     pool.raise_fence_for(Some(&ours), FenceNumber::from_raw(300)).unwrap();
     assert!(pool.restore().unwrap().is_held_back && pool.inventory().unwrap().needs_confirmation);
     let confirm_none = Change::ConfirmExports([].into());
-    assert!(matches!(make_for(&pool, &ours, 301, &confirm_none), Err(BackendError::Conflict { .. })));
+    std::assert_matches!(make_for(&pool, &ours, 301, &confirm_none), Err(BackendError::Conflict { .. }));
     assert!(!OLD.subsystem(&machine).exists());
 
     assert_eq!(make_for(&pool, &ours, 302, &Change::EndExport(export_id(&OLD))), Ok(true));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use backend::{Capacity, Inventory, StoredSnapshot};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::expendable::{read_only, restore, take};
 use super::helpers::*;

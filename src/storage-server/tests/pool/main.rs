@@ -401,13 +401,13 @@ fn promised_space_counts_whichever_process_promised_it() {
     make(&other, &Change::Create(spec("pvc-2", 50 * MIB))).unwrap();
     make(&other, &Change::Create(spec("pvc-3", 40 * MIB))).unwrap();
     for pool in [&other, &one] {
-        assert!(matches!(
+        std::assert_matches!(
             make(pool, &Change::Create(spec("pvc-4", 11 * MIB))),
             Err(BackendError::Full { .. })
-        ));
+        );
     }
     make(&one, &Change::Resize(spec("pvc-3", 50 * MIB))).unwrap();
-    assert!(matches!(make(&one, &Change::Create(spec("pvc-4", MIB))), Err(BackendError::Full { .. })));
+    std::assert_matches!(make(&one, &Change::Create(spec("pvc-4", MIB))), Err(BackendError::Full { .. }));
 }
 
 #[test]

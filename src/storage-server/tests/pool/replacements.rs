@@ -99,7 +99,7 @@ fn a_volume_that_a_node_can_write_is_not_replaced_and_a_prepared_one_is_not_used
         &Change::PrepareReplacement(spec(VOLUME, MIB), replacement, Some(copy.handle())),
         "has an export",
     );
-    assert!(matches!(finish(&pool, VOLUME, "pvc-late"), Err(BackendError::Conflict { .. })));
+    std::assert_matches!(finish(&pool, VOLUME, "pvc-late"), Err(BackendError::Conflict { .. }));
     make(&pool, &cut(VOLUME, "a", 1)).unwrap();
 
     prepare(&pool, VOLUME, "pvc-first", snapshot("old")).unwrap();

@@ -57,7 +57,7 @@ fn a_snapshot_needs_room_only_for_new_blocks_and_the_list_says_what_each_frees()
 
     write_mib(machine, "pvc-1", 8..16, 2).unwrap();
     assert!(forecast().unwrap().contains("8.0 MiB are needed"));
-    assert!(matches!(take(&pool, "d", "pvc-1", None), Err(BackendError::Full { .. })));
+    std::assert_matches!(take(&pool, "d", "pvc-1", None), Err(BackendError::Full { .. }));
     // No guard runs here.
     ["pvc-1", "pvc-rest"].iter().for_each(|volume| drop(write_all(machine, volume).unwrap()));
     make(&pool, &Change::RemoveSnapshot(snapshot_spec("a", "pvc-1"))).unwrap();

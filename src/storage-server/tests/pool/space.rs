@@ -167,7 +167,7 @@ fn changed_settings_apply_at_once_and_invalid_ones_never() {
     assert!(finding.verdict == Verdict::Failed && finding.detail.contains("overcommit_percent: invalid"));
 
     edit(Ok(ServerConfig { directory: "/elsewhere".into(), ..machine.config.clone() }));
-    assert!(matches!(create("pvc-4"), Err(BackendError::Full { .. })));
+    std::assert_matches!(create("pvc-4"), Err(BackendError::Full { .. }));
     assert_eq!(pool.volumes().unwrap().len(), 3);
     assert!(storage_server::standing_findings(&pool)[0].detail.contains("the change of directory"));
 }

@@ -183,7 +183,7 @@ fn an_overcommitted_pool_makes_room_for_a_preallocated_volume() {
     let create =
         |mib| make(&pool, &Change::Create(DiskSpec { is_preallocated: true, ..spec("pvc-1", mib * MIB) }));
     assert!(matches!(create(300), Err(BackendError::Full { .. })) && labels(&pool).len() == 2);
-    assert!(matches!(create(150), Err(BackendError::Unfinished { .. })));
+    std::assert_matches!(create(150), Err(BackendError::Unfinished { .. }));
     assert_eq!(labels(&pool), ["pvc-a"]);
 }
 
@@ -297,7 +297,7 @@ fn a_snapshot_comes_back_through_a_power_cut_and_never_as_a_volume() {
     let pool = Arc::new(cut_power(machine));
     assert_eq!(labels(&pool), ["kept"]);
     let found = entry(&pool, "kept");
-    assert!(matches!(&found.kind, EntryKind::Snapshot { id, .. } if id.as_str() == "kept"));
+    std::assert_matches!(&found.kind, EntryKind::Snapshot { id, .. } if id.as_str() == "kept");
     // Its image is also the base of the restore.
     assert!(undelete(&pool, &found).unwrap_err().to_string().contains("was a snapshot"));
     for _ in 0..2 {
@@ -337,9 +337,7 @@ fn each_deleted_member_of_a_group_is_an_entry() {
     entries.sort_by_key(|entry| entry.former.clone());
     assert_eq!(entries.len(), 3);
     for (position, entry) in entries.iter().enumerate() {
-        assert!(
-            matches!(&entry.kind, EntryKind::Snapshot { id: found, .. } if *found == id.member(position))
-        );
+        std::assert_matches!(&entry.kind, EntryKind::Snapshot { id: found, .. } if *found == id.member(position));
     }
 }
 

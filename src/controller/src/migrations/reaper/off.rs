@@ -120,7 +120,7 @@ mod tests {
             silence: DELETED_NODE_SILENCE,
             has_reported: true,
         };
-        assert!(matches!(facts.verdict(), OffVerdict::LeaveAlone { .. }));
+        std::assert_matches!(facts.verdict(), OffVerdict::LeaveAlone { .. });
         assert_eq!(facts.proof(), Proof::None);
     }
 
@@ -132,6 +132,6 @@ mod tests {
             silence: Duration::from_secs(29),
             has_reported: false,
         };
-        assert!(matches!(facts.verdict(), OffVerdict::Wait { .. }));
+        std::assert_matches!(facts.verdict(), OffVerdict::Wait { .. });
     }
 }

@@ -462,7 +462,7 @@ fn a_side_on_a_node_that_is_off_is_recorded_as_reaped() {
     story.set_standing("a", NodeStatus::OutOfService);
     story.pass(31);
     assert_eq!(story.reaped(), ["a"]);
-    assert!(matches!(&story.accepted[..], [Command::Reap { .. }, Command::NodeIsOff { .. }]));
+    std::assert_matches!(&story.accepted[..], [Command::Reap { .. }, Command::NodeIsOff { .. }]);
     assert_eq!(story.ledger.state.ended_migrations()[0].outcome, MigrationOutcome::Timeout);
     assert_eq!(story.ledger.holders(0), ["b"]);
 }

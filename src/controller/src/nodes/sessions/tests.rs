@@ -299,7 +299,7 @@ fn a_session_expires_after_thirty_seconds_without_a_report() {
     leader.attach("a");
     leader.report_now(1, "a", 0, &[held()]);
     leader.now += SESSION_TIMEOUT - Duration::from_millis(1);
-    assert!(matches!(leader.connection("a"), ConnectionState::Connected(_)));
+    std::assert_matches!(leader.connection("a"), ConnectionState::Connected(_));
     leader.now += Duration::from_millis(1);
     leader.assert_unknown("a", "no report from node a for 30 s");
     // A revocation does not use the expired report either.
@@ -496,9 +496,9 @@ fn an_absence_before_the_last_permission_to_connect_is_no_proof() {
     let stale = leader.report("a", 0, &[]);
     leader.attach("a");
     leader.receive(1, stale);
-    assert!(matches!(leader.connection("a"), ConnectionState::Absent));
+    std::assert_matches!(leader.connection("a"), ConnectionState::Absent);
     assert_eq!(leader.unpublish("a", true), []);
-    assert!(matches!(leader.report_now(1, "a", 0, &[]).as_slice(), [Effect::Propose { .. }]));
+    std::assert_matches!(leader.report_now(1, "a", 0, &[]).as_slice(), [Effect::Propose { .. }]);
 }
 
 #[test]
@@ -510,7 +510,7 @@ fn a_report_before_the_revocation_proves_it_at_once() {
         [],
         "the attachment is valid: kubelet may be about to stage it"
     );
-    assert!(matches!(leader.unpublish("a", true).as_slice(), [Effect::Propose { .. }]));
+    std::assert_matches!(leader.unpublish("a", true).as_slice(), [Effect::Propose { .. }]);
 }
 
 #[test]

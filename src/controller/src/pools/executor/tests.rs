@@ -143,10 +143,10 @@ fn a_fenced_off_executor_stops_and_records_why() {
     planned(&mut executor, 0, &step);
     assert_eq!(performed(&mut executor, Outcome::Failed(stale())), []);
     let effects = planned(&mut executor, 10, &step);
-    assert!(matches!(
+    std::assert_matches!(
         &effects[..],
         [Effect::BeginTerm { .. }, Effect::Propose { command: Command::OperationFailed { .. }, .. }]
-    ));
+    );
     proposed(&mut executor, 10);
     term_begun(&mut executor, 10, Err(stale()));
     assert_eq!(
@@ -176,7 +176,10 @@ fn a_failed_step_is_recorded_and_retried_with_backoff() {
     for wait_ms in [500, 1000, 2000, 4000, 8000, 16_000, 30_000, 30_000] {
         assert_eq!(planned(&mut executor, now_ms, &with_problem(&step)).len(), 1);
         let effects = performed(&mut executor, unavailable());
-        assert!(matches!(&effects[..], [Effect::Propose { command: Command::OperationFailed { .. }, .. }]));
+        std::assert_matches!(
+            &effects[..],
+            [Effect::Propose { command: Command::OperationFailed { .. }, .. }]
+        );
         proposed(&mut executor, now_ms);
         assert_eq!(executor.wake_at_ms(), Some(now_ms + wait_ms));
         assert_eq!(planned(&mut executor, now_ms + wait_ms - 1, &with_problem(&step)), []);

@@ -200,7 +200,7 @@ impl<'de> Visitor<'de> for List<'_, '_> {
                 fields.next_value::<IgnoredAny>()?;
             }
         }
-        has_items.then_some(()).ok_or_else(|| A::Error::custom(ONE_OBJECT))
+        has_items.ok_or_else(|| A::Error::custom(ONE_OBJECT))
     }
 }
 

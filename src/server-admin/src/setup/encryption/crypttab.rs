@@ -72,7 +72,7 @@ fn replaced(content: &[u8], name: &str, line: Option<&str>) -> Vec<u8> {
         if kept.last().is_some_and(|last| *last != b'\n') {
             kept.push(b'\n');
         }
-        kept.extend(line.bytes().chain([b'\n']));
+        kept.extend(line.bytes().chain(*b"\n"));
     }
     kept
 }

@@ -123,11 +123,11 @@ fn one_refused_disk_abandons_all_and_the_last_undo_stays() {
     ledger.report(V, generation, Prepared);
     ledger.report(W, generation, Refused(problem(ProblemKind::Full)));
     assert_eq!(ledger.actions(), [ReplacementAction::Abandon; 2]);
-    assert!(matches!(ledger.report(W, generation, Prepared).refusal(), Refusal::StaleOperation { .. }));
+    std::assert_matches!(ledger.report(W, generation, Prepared).refusal(), Refusal::StaleOperation { .. });
     for id in [V, W] {
         ledger.report(id, generation, Abandoned);
         let status = ledger.state.replacement_status(&volume(id), generation);
-        assert!(matches!(status, OperationStatus::Abandoned(why) if why.message.contains(W)));
+        std::assert_matches!(status, OperationStatus::Abandoned(why) if why.message.contains(W));
     }
     assert_eq!((ledger.volume().phase, &ledger.volume().last_replacement), (VolumePhase::Ready, &last));
     ledger.state.failures.clear();

@@ -37,7 +37,7 @@ pub(super) fn find(
         } else if found.is_file()
             && let Ok(file) = File::open(&path)
         {
-            let name = path.strip_prefix(pool).unwrap_or(&path).display().to_string();
+            let name = path.trim_prefix(pool).display().to_string();
             for (index, span) in spans(&file).map_while(Result::ok).enumerate() {
                 if index.is_multiple_of(PIECE_EXTENTS) {
                     go_on()?;

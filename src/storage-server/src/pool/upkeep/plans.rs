@@ -195,7 +195,7 @@ mod tests {
     fn with(extents: u64, gains: &[u64], now: Instant) -> Plans {
         let mut plans = Plans::default();
         plans.survey([(volume(), extents)].into(), MOST, false, now);
-        assert!(matches!(plans.next(now), Some(Next::Read(_))));
+        std::assert_matches!(plans.next(now), Some(Next::Read(_)));
         plans.has_read(&volume(), gains.iter().map(|&gain| Fragmented { gain, start: gain }).collect(), now);
         plans
     }
@@ -204,7 +204,7 @@ mod tests {
     fn a_piece_with_a_small_gain_is_moved_only_to_keep_the_snapshots_possible() {
         let now = Instant::now();
         let mut plans = with(ALARMING_EXTENTS + 1, &[10], now);
-        assert!(matches!(plans.next(now), Some(Next::Move(..))));
+        std::assert_matches!(plans.next(now), Some(Next::Move(..)));
         plans.has_extents(&volume(), ALARMING_EXTENTS, MOST);
         assert!(plans.next(now).is_none());
     }

@@ -1,0 +1,110 @@
+//! The messages whose form in openraft differs from the one that the releases exchange. Their encoding never changes.
+
+use openraft::raft::{AppendError, AppendResult, VoteRequest};
+use serde::{Deserialize, Serialize};
+use storage::{LogId, Vote};
+
+use crate::host::ReplicaTypes;
+
+/// A request for a vote or a pre-vote.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Candidacy {
+    pub(crate) vote: Vote,
+    pub(crate) last_log_id: Option<LogId>,
+    /// The voter is not to wait for the lease of its leader, whoever that is. No read relies on the lease.
+    pub(crate) overrides_lease: bool,
+}
+
+impl Candidacy {
+    pub(crate) fn of<C: ReplicaTypes>(request: &VoteRequest<C>) -> Self {
+        Self {
+            vote: request.vote,
+            last_log_id: request.last_log_id,
+            overrides_lease: request.leadership_transfer_from.is_some(),
+        }
+    }
+
+    /// openraft overrides the lease only for a request that names the voter's own vote in `leased`.
+    pub(crate) fn into_request<C: ReplicaTypes>(self, leased: Option<Vote>) -> VoteRequest<C> {
+        VoteRequest { vote: self.vote, last_log_id: self.last_log_id, leadership_transfer_from: leased }
+    }
+}
+
+/// A follower's answer to an append.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Appended {
+    All,
+    UpTo(Option<LogId>),
+    /// The follower lacks the entry before those of the request.
+    Conflict,
+    HigherVote(Vote),
+}
+
+impl Appended {
+    /// The answer to a request that ends with `last`.
+    pub(crate) fn of<C: ReplicaTypes>(result: AppendResult<C>, last: Option<LogId>) -> Self {
+        match result {
+            Ok(stored) if stored == last => Self::All,
+            Ok(stored) => Self::UpTo(stored),
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+
+    /// The result of a request for the entries after `previous`, up to `last`. `None` if no follower can give this answer.
+    pub(crate) fn into_result<C: ReplicaTypes>(
+        self,
+        previous: Option<LogId>,
+        last: Option<LogId>,
+    ) -> Option<AppendResult<C>> {
+        match self {
+            Self::All => Some(Ok(last)),
+            Self::UpTo(stored) => (previous..=last).contains(&stored).then_some(Ok(stored)),
+            Self::Conflict => Some(Err(AppendError::Conflict { log_id: previous?, hint: None })),
+            Self::HigherVote(vote) => Some(Err(AppendError::HigherVote(vote))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use storage::TypeConfig;
+
+    use super::*;
+    use crate::transport::codec::encode;
+
+    fn id(index: u64) -> Option<LogId> {
+        Some(LogId::new(2.into(), index))
+    }
+
+    fn hex(message: &impl Serialize) -> String {
+        encode(message).unwrap().iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    #[test]
+    fn the_bytes_are_those_of_the_releases() {
+        let (vote, entry) = ("0300000000000000070000000000000000", "0102000000000000000500000000000000");
+        let candidacy = Candidacy { vote: Vote::new(3, 7), last_log_id: id(5), overrides_lease: true };
+        assert_eq!(hex(&candidacy), format!("{vote}{entry}01"));
+        assert_eq!(hex(&Appended::All), "00000000");
+        assert_eq!(hex(&Appended::UpTo(id(5))), format!("01000000{entry}"));
+        assert_eq!(hex(&Appended::Conflict), "02000000");
+        assert_eq!(hex(&Appended::HigherVote(Vote::new(3, 7))), format!("03000000{vote}"));
+    }
+
+    #[test]
+    fn the_leader_gets_the_result_that_the_follower_had() {
+        let conflict = AppendError::Conflict { log_id: id(4).unwrap(), hint: None };
+        let results: [AppendResult<TypeConfig>; 4] =
+            [Ok(id(6)), Ok(id(5)), Err(conflict), Err(AppendError::HigherVote(Vote::new(3, 7)))];
+        for result in results {
+            assert_eq!(Appended::of(result.clone(), id(6)).into_result(id(4), id(6)), Some(result));
+        }
+    }
+
+    #[test]
+    fn an_answer_that_does_not_fit_the_request_is_refused() {
+        assert_eq!(Appended::Conflict.into_result::<TypeConfig>(None, id(6)), None);
+        assert_eq!(Appended::UpTo(id(7)).into_result::<TypeConfig>(id(4), id(6)), None);
+    }
+}
