@@ -150,6 +150,8 @@ impl Settings {
             // A restarted leader must be elected again: followers may have committed entries that it never flushed, and
             // it would use their IDs again.
             enable_leader_restore: Some(false),
+            // `DiskGuard` allows elections. A sole voter would campaign at once, also on a disk that was rolled back.
+            enable_elect: false,
             // After a partition a replica must not depose a leader that has a quorum.
             enable_pre_vote: Some(true),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_every),
@@ -195,6 +197,11 @@ mod tests {
         {
             assert!(mistakes.contains(part), "{part}: {mistakes}");
         }
+    }
+
+    #[test]
+    fn no_election_starts_before_the_disk_is_trusted() {
+        assert!(!config(&["a"]).raft().unwrap().enable_elect);
     }
 
     #[test]

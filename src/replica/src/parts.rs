@@ -45,8 +45,6 @@ impl<C: ReplicaTypes> Parts<C> {
             name: settings.name.clone(),
             host: host.clone(),
             log: directory.log.clone(),
-            machine: directory.machine.clone(),
-            voter_logs: Arc::default(),
             cluster_id: cluster_id.clone(),
             known_promises: known_promises.clone(),
             split_term: split_term.clone(),

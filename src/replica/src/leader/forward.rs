@@ -321,7 +321,7 @@ impl<C: ReplicaTypes> LeaderRequest<C> for ReadIndex {
             return Attempt::Answered(leadership.local.machine.applied().map_or(0, |id| id.index));
         }
         let not_leader = || format!("this replica does not lead in term {term}");
-        // Confirmations of leadership from before the term has begun prove nothing: see `log_search`.
+        // Only once the term has begun does the leader know every earlier decision.
         if !leadership.has_begun(term) && leadership.await_term(term).await.is_none() {
             return Attempt::Retry(not_leader());
         }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use openraft::{ChangeMembers, Precondition, ServerState};
+use openraft::{ChangeMembers, EntryPayload, Precondition, ServerState};
 use parking_lot::{Mutex, MutexGuard};
 use planted::Bug;
 use proto::peer::v1::change_membership_request::Change as WireChange;
@@ -159,6 +159,16 @@ impl View {
     }
 }
 
+/// The step before the removal of a voter, in which both sets decide. openraft would skip it. A disk that is rolled back to a removal
+/// which never took effect would then not wait for the report of that voter.
+fn joint_step(present: &Membership, changes: &Changes) -> Option<Membership> {
+    let ChangeMembers::RemoveVoters(removed) = changes else { return None };
+    let voters: BTreeSet<u64> = present.voter_ids().collect();
+    let rest = &voters - removed;
+    let nodes: BTreeMap<u64, ReplicaNode> = present.nodes().map(|(id, node)| (*id, node.clone())).collect();
+    Membership::new(vec![voters, rest], nodes).ok()
+}
+
 /// Checks that every membership of these replicas fits into a log entry, also during a change: one that does not stops its
 /// leader.
 pub(crate) fn check_size(nodes: BTreeMap<u64, ReplicaNode>) -> Result<(), String> {
@@ -270,15 +280,21 @@ impl<C: ReplicaTypes> Members<C> {
 
     /// Changes the membership if it is still as in `view`.
     async fn submit(&self, term: u64, view: &View, changes: Changes) -> Attempt<()> {
-        let conditions = [
-            Precondition::<C>::CommittedLeaderId { committed_leader_id: leader_of::<C>(term) },
-            Precondition::LastMembershipLogId { last_membership_log_id: view.at },
-        ];
-        // Removed voters are not kept as learners.
-        let changed = self
-            .local
-            .consensus
-            .call(move |raft| async move { raft.change_membership_if(changes, false, conditions).await });
+        let conditions = move |last_membership_log_id: Option<LogId>| {
+            [
+                Precondition::<C>::CommittedLeaderId { committed_leader_id: leader_of::<C>(term) },
+                Precondition::LastMembershipLogId { last_membership_log_id },
+            ]
+        };
+        let (mut at, joint) =
+            (view.at, joint_step(self.local.metrics().membership_config.membership(), &changes));
+        let changed = self.local.consensus.call(move |raft| async move {
+            if let Some(joint) = joint {
+                at = Some(raft.append_membership(joint, EntryPayload::Blank, conditions(at)).await?.log_id);
+            }
+            // Removed voters are not kept as learners.
+            raft.change_membership_if(changes, false, conditions(at)).await
+        });
         match changed.await {
             Ok(_) => Attempt::Answered(()),
             Err(error) if error.fatal().is_some() => Attempt::Stopped,

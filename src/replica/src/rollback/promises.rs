@@ -27,7 +27,7 @@ use proto::peer::v1 as wire;
 use storage::{LogEntry, LogId, TypeConfig, Vote};
 
 use crate::host::{Log, Machine, ReplicaTypes};
-use crate::transport::wire::Appended;
+use crate::transport::wire::{Appended, entry, position};
 
 /// The last vote or acknowledgement of a replica. A disk that was not rolled back is never behind it: the term only grows,
 /// and within a term the log keeps what was acknowledged to that term's leader.
@@ -76,11 +76,6 @@ impl Promises {
     pub(crate) fn missing_in(&self, id: u64, held: Promise) -> Option<Promise> {
         let known = self.0.get(&id).filter(|known| known.greatest > held)?;
         Some(Promise { log: known.log, ..known.greatest })
-    }
-
-    /// The last entry that the replica has acknowledged, even if it has voted in a later term since.
-    pub(crate) fn last_acknowledged(&self, id: u64) -> Option<LogId> {
-        self.0.get(&id)?.log
     }
 
     pub(crate) fn merge(&mut self, others: &Self) {
@@ -158,14 +153,6 @@ impl From<(u64, Option<LogId>)> for Promise {
     fn from((term, log): (u64, Option<LogId>)) -> Self {
         Self { term, log }
     }
-}
-
-fn entry(position: wire::LogPosition) -> LogId {
-    LogId { leader_id: position.term.into(), index: position.index }
-}
-
-fn position(entry: LogId) -> wire::LogPosition {
-    wire::LogPosition { term: entry.leader_id.term, index: entry.index }
 }
 
 impl From<wire::Promise> for Promise {

@@ -5,7 +5,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-/// Entries in one append: also with entries of the largest size, the message stays below [`MAX_MESSAGE_BYTES`].
+/// Entries in one append, beside one that is repeated: also with entries of the largest size, the message stays below [`MAX_MESSAGE_BYTES`].
 pub(crate) const MAX_ENTRIES_PER_APPEND: u64 = 256;
 /// Largest message between replicas, in bytes.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 18 * 1024 * 1024;
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     const _: () =
-        assert!(MAX_ENTRIES_PER_APPEND * (storage::MAX_ENTRY_BYTES + 1024) < MAX_MESSAGE_BYTES as u64);
+        assert!((MAX_ENTRIES_PER_APPEND + 1) * (storage::MAX_ENTRY_BYTES + 1024) < MAX_MESSAGE_BYTES as u64);
 
     #[test]
     fn truncated_and_overlong_messages_are_refused() {

@@ -22,11 +22,10 @@ use tonic::{Code, Response, Status};
 use uuid::Uuid;
 
 use crate::election::fast_election::is_split_vote;
-use crate::host::{Log, Machine, ReplicaTypes};
+use crate::host::{Log, ReplicaTypes};
 use crate::rollback::promises::{KnownPromises, Promise, promise_in};
 use crate::transport::client::{Client, client};
 use crate::transport::codec::{self, SNAPSHOT_CHUNK_BYTES};
-use crate::transport::log_search::{Search, Step, VoterLogs};
 use crate::transport::wire::{Appended, Candidacy};
 
 /// How long a replica may take to store a batch of entries. Heartbeats have a shorter limit of their own.
@@ -46,8 +45,6 @@ pub(crate) struct Network<C: ReplicaTypes> {
     pub(crate) name: String,
     pub(crate) host: Arc<C::Host>,
     pub(crate) log: C::Log,
-    pub(crate) machine: C::Machine,
-    pub(crate) voter_logs: Arc<VoterLogs>,
     pub(crate) cluster_id: Arc<OnceLock<Uuid>>,
     pub(crate) known_promises: Arc<KnownPromises>,
     pub(crate) split_term: Arc<Watched<u64>>,
@@ -59,8 +56,6 @@ impl<C: ReplicaTypes> Clone for Network<C> {
             name: self.name.clone(),
             host: self.host.clone(),
             log: self.log.clone(),
-            machine: self.machine.clone(),
-            voter_logs: self.voter_logs.clone(),
             cluster_id: self.cluster_id.clone(),
             known_promises: self.known_promises.clone(),
             split_term: self.split_term.clone(),
@@ -74,7 +69,8 @@ pub(crate) struct Link<C: ReplicaTypes> {
     node: ReplicaNode,
     client: Result<Client<C>, String>,
     network: Network<C>,
-    search: Option<Search>,
+    /// The last entry that it has acknowledged on this link.
+    stored: Option<LogId>,
 }
 
 impl<C: ReplicaTypes> RaftNetworkFactory<C> for Network<C> {
@@ -82,7 +78,7 @@ impl<C: ReplicaTypes> RaftNetworkFactory<C> for Network<C> {
 
     async fn new_client(&mut self, target: u64, node: &ReplicaNode) -> Link<C> {
         let client = client::<C>(&self.host, &node.name, &node.address);
-        Link { to: target, node: node.clone(), client, network: self.clone(), search: None }
+        Link { to: target, node: node.clone(), client, network: self.clone(), stored: None }
     }
 }
 
@@ -90,9 +86,21 @@ fn unreachable<C: ReplicaTypes>(problem: impl ToString) -> RPCError<C> {
     RPCError::Unreachable(Unreachable::from_string(problem))
 }
 
-fn decoded<C: ReplicaTypes, T: DeserializeOwned>(reply: Response<RaftReply>) -> Result<T, RPCError<C>> {
-    codec::decode(&reply.into_inner().payload)
-        .map_err(|error| RPCError::Network(NetworkError::from_string(error)))
+fn decoded<C: ReplicaTypes, T: DeserializeOwned>(reply: &RaftReply) -> Result<T, RPCError<C>> {
+    codec::decode(&reply.payload).map_err(|error| RPCError::Network(NetworkError::from_string(error)))
+}
+
+/// Makes the request begin one entry earlier, if the log still has that one. The follower compares the content of the entries that
+/// it has, and so detects that a leader with a rolled back disk has used an ID twice. openraft compares only the IDs.
+async fn repeat_previous_entry<C: ReplicaTypes>(log: &C::Log, request: &mut AppendEntriesRequest<C>) {
+    if let Some(previous) = request.prev_log_id
+        && let Some(first) = previous.index.checked_sub(1)
+        && let Ok([before, entry]) = <[_; 2]>::try_from(log.entries(first, previous.index).await)
+        && entry.log_id == previous
+    {
+        request.prev_log_id = Some(before.log_id);
+        request.entries.insert(0, entry);
+    }
 }
 
 impl<C: ReplicaTypes> Link<C> {
@@ -127,48 +135,25 @@ impl<C: ReplicaTypes> Link<C> {
         unreachable(finding)
     }
 
+    /// Sends `request`, which ends like openraft's. That one follows the entry `previous`.
     async fn append(
         &self,
         request: AppendEntriesRequest<C>,
+        previous: Option<LogId>,
         timeout: Duration,
     ) -> Result<AppendResult<C>, RPCError<C>> {
         let (mut client, message) = (self.client()?, self.message(&request)?);
         let before = self.promised();
-        let answer: Appended = self.answer(client.append_entries(message), timeout).await?;
+        let reply = self.reply(client.append_entries(message), timeout).await?;
+        let answer: Appended = decoded(&reply)?;
         match promise_in(before, &request, &answer) {
             Ok(Some(promise)) => self.network.known_promises.lock().record(self.to, promise),
             Ok(None) => {}
             Err(finding) => return Err(self.rolled_back(&finding)),
         }
         answer
-            .into_result(request.prev_log_id, request.last_log_id())
+            .into_result(previous, request.last_log_id(), reply.log)
             .ok_or_else(|| unreachable(format!("the answer {answer:?} does not fit the request")))
-    }
-
-    async fn has_entry(&self, id: LogId) -> bool {
-        self.network.log.entries(id.index, id.index).await.iter().any(|entry| entry.log_id == id)
-    }
-
-    /// An entry that both replicas have: the follower's last entry at its vote. Otherwise an entry beyond `after` that
-    /// the follower acknowledged to an earlier leader and confirms now.
-    async fn common_entry(&self, vote: Vote, after: LogId) -> Result<Option<LogId>, RPCError<C>> {
-        let term = vote.leader_id.term;
-        if let Some(id) = self.network.voter_logs.take(self.to, term)
-            && self.has_entry(id).await
-        {
-            self.record(term, Some(id));
-            return Ok(Some(id));
-        }
-        let is_useful = |id: &LogId| *id > after && id.leader_id.term < term;
-        let Some(id) = self.network.known_promises.lock().last_acknowledged(self.to).filter(is_useful) else {
-            return Ok(None);
-        };
-        if !self.has_entry(id).await {
-            return Ok(None);
-        }
-        let request =
-            AppendEntriesRequest { vote, prev_log_id: Some(id), entries: Vec::new(), leader_commit: None };
-        Ok(self.append(request, APPEND_TIMEOUT).await?.is_ok().then_some(id))
     }
 
     async fn answer<T: DeserializeOwned>(
@@ -176,8 +161,16 @@ impl<C: ReplicaTypes> Link<C> {
         call: impl Future<Output = Result<Response<RaftReply>, Status>> + Send,
         timeout: Duration,
     ) -> Result<T, RPCError<C>> {
+        decoded(&self.reply(call, timeout).await?)
+    }
+
+    async fn reply(
+        &self,
+        call: impl Future<Output = Result<Response<RaftReply>, Status>> + Send,
+        timeout: Duration,
+    ) -> Result<RaftReply, RPCError<C>> {
         match tasks::timeout(timeout, call).await {
-            Ok(Ok(reply)) => decoded(reply),
+            Ok(Ok(reply)) => Ok(reply.into_inner()),
             Ok(Err(status)) if status.code() == Code::DataLoss => Err(self.rolled_back(status.message())),
             Ok(Err(status)) => Err(unreachable(status)),
             Err(_) => Err(unreachable(format!("no answer from replica {} within {timeout:?}", self.to))),
@@ -190,23 +183,21 @@ impl<C: ReplicaTypes> RaftNetworkV2<C> for Link<C> {
 
     async fn append_entries(
         &mut self,
-        request: AppendEntriesRequest<C>,
+        mut request: AppendEntriesRequest<C>,
         option: RPCOption,
     ) -> Result<AppendResult<C>, RPCError<C>> {
-        let Some(last) = request.entries.last().map(|entry| entry.log_id) else {
-            return self.append(request, option.hard_ttl()).await;
-        };
-        if self.search.is_none() {
-            self.search = Some(Search::new(self.common_entry(request.vote, last).await?));
+        let previous = request.prev_log_id;
+        if request.entries.is_empty() {
+            return self.append(request, previous, option.hard_ttl()).await;
         }
-        // A read begins only after this is true, so later than openraft has stamped the request.
-        let serves_reads =
-            self.network.machine.applied().is_some_and(|id| id.leader_id.term >= request.vote.leader_id.term);
-        match self.search.as_mut().map(|search| search.step(request.prev_log_id, last, serves_reads)) {
-            Some(Step::HasEntries) => Ok(Ok(Some(last))),
-            Some(Step::HasPrevious) => Ok(Ok(request.prev_log_id)),
-            Some(Step::Send) | None => self.append(request, APPEND_TIMEOUT).await,
+        if previous != self.stored {
+            repeat_previous_entry(&self.network.log, &mut request).await;
         }
+        let result = self.append(request, previous, APPEND_TIMEOUT).await?;
+        if let Ok(stored) = result {
+            self.stored = stored;
+        }
+        Ok(result)
     }
 
     async fn vote(
@@ -218,9 +209,6 @@ impl<C: ReplicaTypes> RaftNetworkV2<C> for Link<C> {
         let answer: VoteResponse<C> = self.answer(client.vote(message), option.hard_ttl()).await?;
         if answer.vote_granted {
             self.record(request.vote.leader_id.term, None);
-            if let Some(last) = answer.last_log_id {
-                self.network.voter_logs.record(self.to, request.vote.leader_id.term, last);
-            }
         } else if is_split_vote(&request, self.to, &answer) {
             self.network.split_term.set(request.vote.leader_id.term);
         }
@@ -273,5 +261,40 @@ impl<C: ReplicaTypes> RaftNetworkV2<C> for Link<C> {
     ) -> Result<TransferLeaderResponse<C>, RPCError<C>> {
         let (mut client, message) = (self.client()?, self.message(&request)?);
         self.answer(client.transfer_leader(message), option.hard_ttl()).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use storage::TypeConfig;
+
+    use super::*;
+    use crate::testing::opened;
+
+    #[tokio::test]
+    async fn only_an_entry_of_the_own_log_is_repeated() {
+        let dir = tempfile::tempdir().unwrap();
+        let local = opened(dir.path()).await.local;
+        let voters = BTreeMap::from([(local.id, ReplicaNode::default())]);
+        local.consensus.call(|raft| async move { raft.initialize(voters).await }).await.unwrap();
+        local.wait_for_metrics(|seen| seen.last_applied.is_some_and(|id| id.index == 1)).await;
+        let [first, second] =
+            <[_; 2]>::try_from(local.log.entries(0, 1).await).unwrap().map(|entry| entry.log_id);
+        let foreign = LogId::new(9.into(), 1);
+        for (previous, sent_after, sent) in
+            [(second, first, vec![second]), (first, first, vec![]), (foreign, foreign, vec![])]
+        {
+            let mut request = AppendEntriesRequest::<TypeConfig> {
+                vote: Vote::new_committed(9, local.id),
+                prev_log_id: Some(previous),
+                entries: Vec::new(),
+                leader_commit: None,
+            };
+            repeat_previous_entry(&local.log, &mut request).await;
+            assert_eq!(request.prev_log_id, Some(sent_after));
+            assert_eq!(Vec::from_iter(request.entries.iter().map(|entry| entry.log_id)), sent);
+        }
     }
 }

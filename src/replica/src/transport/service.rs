@@ -1,12 +1,14 @@
 //! The peer protocol's server. Only other replicas may call it.
 
 use std::convert::Infallible;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::alias::SnapshotOf;
 use openraft::errors::RaftError;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
+use parking_lot::Mutex;
 use planted::Bug;
 use proto::peer::v1::peer_server::{Peer, PeerServer};
 use proto::peer::v1::{
@@ -39,7 +41,8 @@ use crate::rollback::promises::{Promise, Promises};
 use crate::transport::codec::{self, MAX_MESSAGE_BYTES};
 use crate::transport::identity::{RequireRole, Role, RoleKind, caller};
 use crate::transport::network::SnapshotHeader;
-use crate::transport::wire::{Appended, Candidacy};
+use crate::transport::storing::Storing;
+use crate::transport::wire::{Appended, Candidacy, hint_of};
 
 /// Upper limit of the time that a forwarded request may ask for.
 const MAX_REQUEST_TIMEOUT: Duration = Duration::from_millis(60_000);
@@ -52,6 +55,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_millis(5_000);
 #[derive(Clone)]
 pub struct PeerService<C: ReplicaTypes> {
     parts: Arc<Parts<C>>,
+    storing: Arc<Mutex<Storing>>,
 }
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -120,12 +124,12 @@ fn reply<T: Serialize, E>(answer: Result<T, E>) -> Answer<RaftReply> {
     // The only errors are fatal ones of this replica; the caller treats it as unreachable.
     let answer = answer.map_err(|_| stopped())?;
     let payload = codec::encode(&answer).map_err(|error| Status::internal(error.to_string()))?;
-    Ok(Response::new(RaftReply { payload }))
+    Ok(Response::new(RaftReply { payload, log: None }))
 }
 
 impl<C: ReplicaTypes> PeerService<C> {
     pub(crate) fn new(parts: Arc<Parts<C>>) -> Self {
-        Self { parts }
+        Self { parts, storing: Arc::default() }
     }
 
     /// For a server with TLS. Only callers with a replica's certificate get through.
@@ -298,10 +302,24 @@ impl<C: ReplicaTypes> Peer for PeerService<C> {
             return Err(Status::failed_precondition(problem));
         }
         self.parts.disk.record_sender(&request.vote);
-        let last = request.last_log_id();
-        let result =
-            self.parts.local.consensus.call(|raft| async move { raft.append_entries(request).await });
-        reply(result.await.map(|result| Appended::of(result, last)))
+        let (last, is_heartbeat) = (request.last_log_id(), request.entries.is_empty());
+        let storing = (!is_heartbeat).then(|| self.storing.clone());
+        let appended = self.parts.local.consensus.call(|raft| async move {
+            let _end = storing.map(|storing| {
+                storing.lock().begin(tasks::now());
+                DropGuard::new(storing, |storing| storing.lock().end(tasks::now()))
+            });
+            raft.append_entries(request).await
+        });
+        let result = appended.await.map_err(|_| stopped())?;
+        // openraft has seen the heartbeat, so this replica starts no election.
+        let stalled = self.storing.lock().stalled_for(tasks::now());
+        if is_heartbeat && result.is_ok() && stalled > self.parts.local.settings.timing.election_min {
+            return Err(Status::unavailable("its disk does not complete a write"));
+        }
+        let log = hint_of(&result);
+        let answer = reply(Ok::<_, Infallible>(Appended::of(result, last)))?;
+        Ok(answer.map(|answer| RaftReply { log, ..answer }))
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Answer<RaftReply> {

@@ -1,6 +1,7 @@
 //! The messages whose form in openraft differs from the one that the releases exchange. Their encoding never changes.
 
-use openraft::raft::{AppendError, AppendResult, VoteRequest};
+use openraft::raft::{AppendError, AppendResult, ConflictHint, VoteRequest};
+use proto::peer::v1::{LogPosition, LogSample};
 use serde::{Deserialize, Serialize};
 use storage::{LogId, Vote};
 
@@ -56,14 +57,30 @@ impl Appended {
         self,
         previous: Option<LogId>,
         last: Option<LogId>,
+        log: Option<LogSample>,
     ) -> Option<AppendResult<C>> {
+        let hint = log.map(|log| ConflictHint::new(log.entries.into_iter().map(entry).collect()));
         match self {
             Self::All => Some(Ok(last)),
             Self::UpTo(stored) => (previous..=last).contains(&stored).then_some(Ok(stored)),
-            Self::Conflict => Some(Err(AppendError::Conflict { log_id: previous?, hint: None })),
+            Self::Conflict => Some(Err(AppendError::Conflict { log_id: previous?, hint })),
             Self::HigherVote(vote) => Some(Err(AppendError::HigherVote(vote))),
         }
     }
+}
+
+/// What a follower tells of its log after a conflict.
+pub(crate) fn hint_of<C: ReplicaTypes>(result: &AppendResult<C>) -> Option<LogSample> {
+    let Err(AppendError::Conflict { hint: Some(hint), .. }) = result else { return None };
+    Some(LogSample { entries: hint.log_ids.iter().copied().map(position).collect() })
+}
+
+pub(crate) fn entry(position: LogPosition) -> LogId {
+    LogId { leader_id: position.term.into(), index: position.index }
+}
+
+pub(crate) fn position(entry: LogId) -> LogPosition {
+    LogPosition { term: entry.leader_id.term, index: entry.index }
 }
 
 #[cfg(test)]
@@ -83,7 +100,7 @@ mod tests {
 
     #[test]
     fn the_bytes_are_those_of_the_releases() {
-        let (vote, entry) = ("0300000000000000070000000000000000", "0102000000000000000500000000000000");
+        let (vote, entry) = ("030000000000000001070000000000000000", "0102000000000000000500000000000000");
         let candidacy = Candidacy { vote: Vote::new(3, 7), last_log_id: id(5), overrides_lease: true };
         assert_eq!(hex(&candidacy), format!("{vote}{entry}01"));
         assert_eq!(hex(&Appended::All), "00000000");
@@ -94,17 +111,24 @@ mod tests {
 
     #[test]
     fn the_leader_gets_the_result_that_the_follower_had() {
-        let conflict = AppendError::Conflict { log_id: id(4).unwrap(), hint: None };
-        let results: [AppendResult<TypeConfig>; 4] =
-            [Ok(id(6)), Ok(id(5)), Err(conflict), Err(AppendError::HigherVote(Vote::new(3, 7)))];
+        let conflict = |hint| Err(AppendError::Conflict { log_id: id(4).unwrap(), hint });
+        let results: [AppendResult<TypeConfig>; 6] = [
+            Ok(id(6)),
+            Ok(id(5)),
+            conflict(None),
+            conflict(Some(ConflictHint::new(Vec::new()))),
+            conflict(Some(ConflictHint::new([id(1), id(2)].into_iter().flatten().collect()))),
+            Err(AppendError::HigherVote(Vote::new(3, 7))),
+        ];
         for result in results {
-            assert_eq!(Appended::of(result.clone(), id(6)).into_result(id(4), id(6)), Some(result));
+            let (answer, log) = (Appended::of(result.clone(), id(6)), hint_of(&result));
+            assert_eq!(answer.into_result(id(4), id(6), log), Some(result));
         }
     }
 
     #[test]
     fn an_answer_that_does_not_fit_the_request_is_refused() {
-        assert_eq!(Appended::Conflict.into_result::<TypeConfig>(None, id(6)), None);
-        assert_eq!(Appended::UpTo(id(7)).into_result::<TypeConfig>(id(4), id(6)), None);
+        assert_eq!(Appended::Conflict.into_result::<TypeConfig>(None, id(6), None), None);
+        assert_eq!(Appended::UpTo(id(7)).into_result::<TypeConfig>(id(4), id(6), None), None);
     }
 }

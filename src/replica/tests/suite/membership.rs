@@ -71,6 +71,19 @@ async fn a_replica_is_added_and_removed() {
     );
 }
 
+/// The guard against rolled back disks relies on the first one, which still has the voter.
+#[tokio::test]
+async fn the_removal_of_a_voter_takes_two_entries() {
+    let cluster = Cluster::formed().await;
+    let leader = cluster.leader().await;
+    cluster.propose(leader, 1).await.unwrap();
+    cluster.until_equal().await;
+    let last = || cluster.replica(leader).status().last_log_index.unwrap();
+    let before = last();
+    remove(&cluster, leader, cluster.id((leader + 1) % 3)).await.unwrap();
+    cluster.until("it has written both", || last() >= before + 2).await;
+}
+
 #[tokio::test]
 async fn a_replica_that_was_removed_while_down_refuses_to_start() {
     let mut cluster = Cluster::formed().await;
