@@ -1,7 +1,7 @@
 //! Changes of the membership, on the leader.
 //!
 //! A new replica is added as a learner: by an operator, or because a member of its name lost its disk. The leader promotes
-//! it once it has caught up, and removes the dead ID of the same name in the same joint change. If a leader stops in the
+//! it once it has caught up, and removes the dead ID of the same name in the same change. If a leader stops in the
 //! middle of a change, the next one sees the joint membership and completes it.
 //!
 //! Each change is bound to the term and to the membership that it was decided on.

@@ -71,6 +71,8 @@ pub(crate) struct Link<C: ReplicaTypes> {
     network: Network<C>,
     /// The last entry that it has acknowledged on this link.
     stored: Option<LogId>,
+    /// The end of the last append, if that got no answer.
+    unanswered: Option<LogId>,
 }
 
 impl<C: ReplicaTypes> RaftNetworkFactory<C> for Network<C> {
@@ -78,7 +80,7 @@ impl<C: ReplicaTypes> RaftNetworkFactory<C> for Network<C> {
 
     async fn new_client(&mut self, target: u64, node: &ReplicaNode) -> Link<C> {
         let client = client::<C>(&self.host, &node.name, &node.address);
-        Link { to: target, node: node.clone(), client, network: self.clone(), stored: None }
+        Link { to: target, node: node.clone(), client, network: self.clone(), stored: None, unanswered: None }
     }
 }
 
@@ -100,6 +102,14 @@ async fn repeat_previous_entry<C: ReplicaTypes>(log: &C::Log, request: &mut Appe
     {
         request.prev_log_id = Some(before.log_id);
         request.entries.insert(0, entry);
+    }
+}
+
+/// Makes a retry end where the `unanswered` append did. Further entries would need another flush, so a disk that is slower than
+/// [`APPEND_TIMEOUT`] would never answer in time while new entries arrive.
+fn cut_retry<C: ReplicaTypes>(request: &mut AppendEntriesRequest<C>, unanswered: Option<LogId>) {
+    if unanswered > request.prev_log_id {
+        request.entries.retain(|entry| Some(entry.log_id) <= unanswered);
     }
 }
 
@@ -190,10 +200,13 @@ impl<C: ReplicaTypes> RaftNetworkV2<C> for Link<C> {
         if request.entries.is_empty() {
             return self.append(request, previous, option.hard_ttl()).await;
         }
+        cut_retry(&mut request, self.unanswered);
+        self.unanswered = request.last_log_id();
         if previous != self.stored {
             repeat_previous_entry(&self.network.log, &mut request).await;
         }
         let result = self.append(request, previous, APPEND_TIMEOUT).await?;
+        self.unanswered = None;
         if let Ok(stored) = result {
             self.stored = stored;
         }
@@ -268,10 +281,28 @@ impl<C: ReplicaTypes> RaftNetworkV2<C> for Link<C> {
 mod tests {
     use std::collections::BTreeMap;
 
-    use storage::TypeConfig;
+    use openraft::EntryPayload;
+    use storage::{LogEntry, TypeConfig};
 
     use super::*;
     use crate::testing::opened;
+
+    #[test]
+    fn a_retry_has_no_further_entries() {
+        let id = |index: u64| LogId::new(2.into(), index);
+        for (unanswered, last) in [(None, 7), (Some(4), 7), (Some(5), 5), (Some(6), 6), (Some(9), 7)] {
+            let mut request = AppendEntriesRequest::<TypeConfig> {
+                vote: Vote::new_committed(2, 1),
+                prev_log_id: Some(id(4)),
+                entries: (5..=7)
+                    .map(|index| LogEntry { log_id: id(index), payload: EntryPayload::Blank })
+                    .collect(),
+                leader_commit: None,
+            };
+            cut_retry(&mut request, unanswered.map(id));
+            assert_eq!(request.last_log_id(), Some(id(last)), "{unanswered:?}");
+        }
+    }
 
     #[tokio::test]
     async fn only_an_entry_of_the_own_log_is_repeated() {
