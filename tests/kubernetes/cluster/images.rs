@@ -75,7 +75,7 @@ pub(crate) fn launcher_with_qemu(directory: &Path) -> Result<PathBuf> {
 /// The image [`FIO`], with this machine's fio.
 pub(crate) fn fio(directory: &Path) -> Result<PathBuf> {
     install_busybox(directory)?;
-    let copy = "cp --parents /usr/bin/fio $(ldd /usr/bin/fio | grep -o '/[^ ]*') root";
+    let copy = "cp --parents /usr/bin/fio $(LD_LIBRARY_PATH=/lib/x86_64-linux-gnu ldd /usr/bin/fio | grep -o '/[^ ]*') root";
     run(Command::new("sh").args(["-ec", copy]).current_dir(directory))?;
     archive(directory, FIO, &json!({"Env": ["PATH=/bin:/usr/bin"]}))
 }

@@ -143,9 +143,11 @@ fn libraries(program: &Path) -> Result<Vec<PathBuf>> {
 }
 
 pub(super) fn libraries_with(program: &Path, library_path: &str) -> Result<Vec<PathBuf>> {
+    // A guest has no cache of the loader, so it would not find a library of a compiler in another place.
+    let path = [library_path, "/lib/x86_64-linux-gnu"].join(":");
     let output = Command::new("ldd")
         .arg(program)
-        .env("LD_LIBRARY_PATH", library_path)
+        .env("LD_LIBRARY_PATH", path.trim_prefix(':'))
         .output()
         .context("cannot run ldd")?;
     ensure!(output.status.success(), "ldd {} failed: {}", program.display(), output.status);
