@@ -1,6 +1,7 @@
 //! What young entries of the trash give way to, on a real XFS: to a guest's write, but not to a request.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use backend::{ImageSource, Keeping, Requester};
 
@@ -8,7 +9,7 @@ use super::expendable::{create_written, give_up_if_short, image, restore, settle
 use super::helpers::*;
 use super::replacements::{finish, prepare};
 use super::trash::{
-    attach_once, discard_snapshot, entry, fill_trash, free_mib, labels, leave_mib, open_without_hold,
+    attach_once, discard, discard_snapshot, entry, fill_trash, free_mib, labels, leave_mib, open_without_hold,
 };
 use super::*;
 
@@ -142,6 +143,26 @@ fn an_early_removal_stays_listed_through_a_power_cut_until_it_is_purged() {
     assert_eq!(listed(), 1);
     pool.purge(None, &lost.id, false).unwrap();
     assert_eq!(listed(), 0);
+}
+
+/// With the defaults, an entry's hold ends together with its time. So the need for room meets it before the expiry does.
+#[tokio::test(start_paused = true)]
+#[ignore = "needs root or file system tools: tests/all runs it"]
+async fn an_entry_that_expires_in_a_nearly_full_pool_is_not_reported_as_removed_early() {
+    let OnDisk { machine, .. } = &OnDisk::new("xfs");
+    let pool = open_overcommitted(machine);
+    create_written(machine, &pool, "pvc-old", 10 * MIB);
+    attach_once(&pool, "pvc-old");
+    discard(&pool, "pvc-old", Some(60));
+    leave_mib(machine, 10);
+    pool.tend_trash().unwrap();
+    assert_eq!(labels(&pool), ["pvc-old"]);
+
+    tokio::time::advance(Duration::from_secs(60)).await;
+    pool.tend_trash().unwrap();
+
+    assert_eq!(pool.trash(None).unwrap(), []);
+    assert_eq!(pool.capacity().unwrap().trash.unwrap().early_removals, 0);
 }
 
 /// No guard runs here, as while the service is down.

@@ -51,18 +51,31 @@ fn keys_of(entries: &[Listed]) -> Vec<Key> {
     entries.iter().map(|(id, _)| Key::Trash(id.clone())).collect()
 }
 
+fn is_over(entry: &Trashed) -> bool {
+    entry.left(Sighting::now()) == Some(Duration::ZERO)
+}
+
 impl Trash {
+    fn lets_entries_expire(&self) -> bool {
+        self.attendance.lock().lets_entries_expire(tasks::now())
+    }
+
+    /// The caller holds [`Trash::leaving`].
+    fn remove_expired(&self, id: &VolumeId) -> Result<()> {
+        self.remove_entry(id)?;
+        tracing::info!(entry = %id, "an entry of the trash has expired");
+        Ok(())
+    }
+
     /// Removes what has expired. Calls `before_each` first, as a removal can take long.
     pub(crate) fn expire(&self, before_each: impl Fn() -> Result<()>) -> Result<()> {
-        if !self.attendance.lock().lets_entries_expire(tasks::now()) {
+        if !self.lets_entries_expire() {
             return Ok(());
         }
-        let is_over = |entry: &Trashed| entry.left(Sighting::now()) == Some(Duration::ZERO);
         let expire = |id: &VolumeId| {
             let _leaving = caller::lock(&self.leaving)?;
             if self.index.read_trashed(id)?.is_none_or(|entry| is_over(&entry)) {
-                self.remove_entry(id)?;
-                tracing::info!(entry = %id, "an entry of the trash has expired");
+                self.remove_expired(id)?;
             }
             Ok(())
         };
@@ -238,6 +251,10 @@ impl Trash {
         // It may have been undeleted or purged since it was chosen.
         let Some(entry) = self.index.read_trashed(id)? else { return Ok(()) };
         let Some(image) = entry.kept() else { return Ok(()) };
+        // A hold can end together with the entry's time, and then nothing is lost that the operator has to be told about.
+        if is_over(&entry) && self.lets_entries_expire() {
+            return self.remove_expired(id);
+        }
         let _changing = self.index.changing([Key::Trash(id.clone())]);
         let at_ms = now_ms();
         let removal = Removal {
