@@ -26,7 +26,7 @@ pub(crate) type Metrics<C> = RaftMetrics<C>;
 /// When openraft has ended, the first caller waits for openraft's task on behalf of all later ones. If that
 /// caller is dropped, because a deadline passed or a connection closed, the others panic in openraft or spin.
 pub(crate) struct Consensus<C: ReplicaTypes> {
-    /// Returns openraft's handle. rustdoc 1.95 panics at a generic struct that has the handle itself.
+    /// Returns openraft's handle. rustdoc 1.100 panics at a generic struct that has the handle itself.
     raft: Box<dyn Fn() -> Raft<C> + Send + Sync>,
     /// Passed to openraft in this order, without waiting for their results. Closed when openraft has ended.
     pub(crate) writes: mpsc::Sender<Write<C>>,
