@@ -21,7 +21,7 @@ use crate::runtime::sleep_ms;
 use crate::scripted::{FAST_POLL, NODE, SERVER, leader, start_with_node, until, violations_of};
 use crate::world::{World, in_process, spawn_world};
 
-const GIB: u64 = 1 << 30;
+pub(crate) const GIB: u64 = 1 << 30;
 /// Long enough for the leader's next step, and for the checks that run every half second, in ms.
 const AFTERMATH_MS: u64 = 5_000;
 
@@ -49,25 +49,25 @@ pub fn play(name: &str) -> Option<Vec<Violation>> {
     Some(violations_of(ApplianceKind::Linux, story))
 }
 
-async fn start(world: &Arc<World>, hold_seconds: u32) -> Client {
+pub(crate) async fn start(world: &Arc<World>, hold_seconds: u32) -> Client {
     world.use_empty_pool(SERVER, POOL_BYTES, hold_seconds);
     start_with_node(world).await;
     spawn_world(world.clone().run_io());
     Client::new(world.clone(), 0)
 }
 
-fn id_of(name: &str) -> VolumeId {
+pub(crate) fn id_of(name: &str) -> VolumeId {
     VolumeId::for_name(&VolumeName::parse(name).expect("the name is valid"))
 }
 
 impl Client {
-    async fn asks_for(&mut self, name: &str, size_bytes: u64) -> bool {
+    pub(crate) async fn asks_for(&mut self, name: &str, size_bytes: u64) -> bool {
         let claim = Claim { trash_seconds: None, ..Claim::new(name.to_owned(), size_bytes, true) };
         self.succeeds(|replica| async move { replica.create_volume(claim).await }).await
     }
 
     /// A guest writes the first bytes of the volume, and the volume is detached again. Returns whether all writes were acknowledged.
-    async fn guest_writes(&mut self, name: &str, bytes: u64) -> bool {
+    pub(crate) async fn guest_writes(&mut self, name: &str, bytes: u64) -> bool {
         let (world, id) = (self.world.clone(), id_of(name));
         let (leader, node) = (leader(&world), world.nodes[NODE].id.clone());
         let write = async move {
@@ -101,7 +101,7 @@ impl Client {
         RollbackRequest { volumes: vec![target], apply: true, ..Default::default() }
     }
 
-    async fn deletes(&mut self, name: &str) {
+    pub(crate) async fn deletes(&mut self, name: &str) {
         let id = id_of(name);
         assert!(self.succeeds(|replica| async move { replica.delete_volume(&id).await }).await);
     }

@@ -6,14 +6,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use backend::ExportId;
+use backend::{DEFAULT_TRASH_SECONDS, ExportId};
 use invariants::history::{ApplianceChange, FinalRead, History, Mutation};
+use proto::operator::v1::{RollbackRequest, RollbackTarget};
 use replica::ReplicaRole;
 use state_machine::Generation;
 
 use crate::appliance::ApplianceKind;
 use crate::clients::operator::deadline;
 use crate::clients::vms::{Client, Volume};
+use crate::exposures::{self, GIB, id_of};
 use crate::network::{CallFailure, Endpoint, STUCK_MS};
 use crate::recorder::Violation;
 use crate::recorder::features::Features;
@@ -213,6 +215,28 @@ pub fn the_attacher_repeats_a_publish_that_a_backup_has_caught() {
         client.republish(&volume, NODE).await;
         until(&world, "the attachment is granted", POLL, || !is_granting()).await;
         assert!(world.records().attached_to(node).contains_key(&volume.id));
+    });
+}
+
+/// The undo gives the volume a copy of its own first image, which no guest has written to.
+pub fn a_volume_that_is_blank_again_after_an_undo_needs_no_place_in_the_trash() {
+    play(ApplianceKind::Linux, |world| async move {
+        let mut client = exposures::start(&world, DEFAULT_TRASH_SECONDS).await;
+        assert!(client.asks_for("former", GIB).await && client.guest_writes("former", GIB).await);
+        client.deletes("former").await;
+        assert!(client.asks_for("successor", GIB).await);
+        let entry_id = client.list_trash().await.expect("the pool answers").remove(0).id;
+        let successor = RollbackTarget { volume_id: id_of("successor").to_string(), ..Default::default() };
+        let fill = RollbackTarget { entry_id, ..successor.clone() };
+        for target in [fill, RollbackTarget { undo: true, ..successor }] {
+            let asked = RollbackRequest { volumes: vec![target], apply: true, ..Default::default() };
+            client.ask_for_rollback(asked).await.expect("a replica answers").expect("the rollback succeeds");
+        }
+
+        client.deletes("successor").await;
+
+        let entries = client.list_trash().await.expect("the pool answers");
+        assert!(entries.iter().all(|entry| entry.kind != "volume"), "{entries:?}");
     });
 }
 

@@ -16,6 +16,7 @@ stories! {
     a_hung_request_arrives_late_unless_its_node_reboots,
     a_later_attachment_of_its_node_does_not_keep_the_operator_from_cutting_an_export,
     the_attacher_repeats_a_publish_that_a_backup_has_caught,
+    a_volume_that_is_blank_again_after_an_undo_needs_no_place_in_the_trash,
     a_copy_that_is_completed_after_the_loss_of_the_ledger_is_no_orphan_of_the_next_one,
 }
 

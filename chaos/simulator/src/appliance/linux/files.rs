@@ -122,6 +122,13 @@ pub(super) struct Content {
     pub(super) copied_entry: Option<u64>,
 }
 
+impl Content {
+    /// A user has got this copy. One of a blank image, as after the undo of a new volume's rollback, has nothing to lose.
+    pub(super) fn hand_to_user(&mut self) {
+        self.is_valuable |= !self.writes.is_empty();
+    }
+}
+
 /// The state of a file's `flock`.
 #[derive(Debug, Default)]
 pub(super) struct Flock {

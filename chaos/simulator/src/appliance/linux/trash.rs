@@ -186,8 +186,7 @@ impl World {
             return;
         }
         for file in self.servers().filter_map(|on| self.server(on).image(image)) {
-            let mut content = file.content();
-            content.is_valuable |= !content.writes.is_empty();
+            file.content().hand_to_user();
         }
     }
 
@@ -227,7 +226,7 @@ impl World {
         let mut server = self.server(on);
         let Ok(old) = server.pool.file(image) else { return };
         let is_exported = server.target.has_open(&old);
-        new.content().is_valuable = true;
+        new.content().hand_to_user();
         server.notes.used_up.extend(new.content().copied_entry);
         drop(server);
         if is_exported {
