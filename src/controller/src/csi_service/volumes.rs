@@ -8,8 +8,8 @@ use csi::parse;
 use proto::csi::v1;
 use replica::Decided;
 use state_machine::{
-    ApplianceName, ByteSize, Command, OperationStatus, Problem, ProblemKind, REPLACEMENT_VERSION, Refusal,
-    Response, State, Subject, Tenant, Volume, VolumeId, VolumeParameters, VolumePhase,
+    ApplianceName, ByteSize, Command, NodeId, OperationStatus, Problem, ProblemKind, REPLACEMENT_VERSION,
+    Refusal, Response, State, Subject, Tenant, Volume, VolumeId, VolumeParameters, VolumePhase,
 };
 use tasks::{Instant, TimedOut};
 use tonic::Status;
@@ -20,13 +20,42 @@ use super::snapshots::CANNOT_COPY;
 use super::wait::accepted;
 use super::{ControllerService, tenant};
 use crate::csi_service::status;
-use crate::nodes::sessions::ConnectionState;
+use crate::nodes::sessions::{ConnectionState, Usage};
 use crate::pools::Appliance;
 use crate::pools::appliance;
 
 /// How long a deletion waits until every node that may have the volume connected has reported.
 const REPORTS_TIMEOUT_MS: u64 = 10_000;
 const REPORTS_POLL_MS: u64 = 100;
+
+struct Objection {
+    status: Status,
+    /// It is worth waiting for the next reports.
+    may_pass: bool,
+}
+
+/// After a change of leader, the nodes need some time to connect to the new one. And a node is still busy with a volume for a
+/// moment after its report has completed an unpublish.
+fn objection_to_deletion(id: &VolumeId, reports: Vec<(NodeId, ConnectionState)>) -> Option<Objection> {
+    let (mut connected, mut unknown, mut may_pass) = (Vec::new(), None, true);
+    for (node, connection) in reports {
+        match connection {
+            ConnectionState::Connected(usage) => {
+                may_pass &= usage == Usage::Busy;
+                connected.push(node);
+            }
+            ConnectionState::Absent => {}
+            ConnectionState::Unknown { why } => unknown = Some((node, why)),
+        }
+    }
+    let status = if connected.is_empty() {
+        let (node, why) = unknown?;
+        Status::unavailable(format!("volume {id} is not deleted: node {node} may be connected to it; {why}"))
+    } else {
+        status::of_connected(id, &connected)
+    };
+    Some(Objection { status, may_pass })
+}
 
 impl ControllerService {
     pub(super) async fn do_create_volume(
@@ -207,25 +236,13 @@ impl ControllerService {
         let wait_until = deadline.min(tasks::now() + Duration::from_millis(REPORTS_TIMEOUT_MS));
         loop {
             let reports = self.leader.connection_states(id, &[], true, wait_until).await;
-            let mut connected = Vec::new();
-            let mut unknown = None;
-            for (node, connection) in reports.map_err(|reason| status::no_quorum(&reason))? {
-                match connection {
-                    ConnectionState::Connected(_) => connected.push(node),
-                    ConnectionState::Absent => {}
-                    ConnectionState::Unknown { why } => unknown = Some((node, why)),
-                }
+            let reports = reports.map_err(|reason| status::no_quorum(&reason))?;
+            let Some(Objection { status, may_pass }) = objection_to_deletion(id, reports) else {
+                return Ok(());
+            };
+            if !may_pass || tasks::now() >= wait_until {
+                return Err(status);
             }
-            if !connected.is_empty() {
-                return Err(status::of_connected(id, &connected));
-            }
-            let Some((node, why)) = unknown else { return Ok(()) };
-            if tasks::now() >= wait_until {
-                let problem =
-                    format!("volume {id} is not deleted: node {node} may be connected to it; {why}");
-                return Err(Status::unavailable(problem));
-            }
-            // After a change of leader, the nodes need some time to connect to the new one.
             tasks::sleep(Duration::from_millis(REPORTS_POLL_MS)).await;
         }
     }
@@ -374,5 +391,21 @@ mod tests {
         let of_settings = without_pool("no pool is mounted at /volumes", false);
         assert_eq!(of_settings.code(), Code::FailedPrecondition);
         assert!(of_settings.message().contains("volumes.volume_path"), "{of_settings}");
+    }
+
+    #[test]
+    fn a_deletion_waits_for_a_busy_or_silent_node_but_not_for_a_connected_one() {
+        let id = VolumeId::parse("pvc-1").unwrap();
+        let objection = |states: &[&ConnectionState]| {
+            let reports = states.iter().map(|state| (NodeId::parse("node-a").unwrap(), (*state).clone()));
+            objection_to_deletion(&id, reports.collect()).map(|it| (it.status.code(), it.may_pass))
+        };
+        let [busy, idle] = [Usage::Busy, Usage::Idle].map(ConnectionState::Connected);
+        let silent = ConnectionState::Unknown { why: "it has no session".to_owned() };
+
+        assert_eq!(objection(&[&ConnectionState::Absent]), None);
+        assert_eq!(objection(&[&silent]), Some((tonic::Code::Unavailable, true)));
+        assert_eq!(objection(&[&busy]), Some((tonic::Code::FailedPrecondition, true)));
+        assert_eq!(objection(&[&idle, &busy, &silent]), Some((tonic::Code::FailedPrecondition, false)));
     }
 }
