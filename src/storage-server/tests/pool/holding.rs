@@ -165,6 +165,26 @@ async fn an_entry_that_expires_in_a_nearly_full_pool_is_not_reported_as_removed_
     assert_eq!(pool.capacity().unwrap().trash.unwrap().early_removals, 0);
 }
 
+/// Freeing the blocks of a large image takes long, and other requests would wait for that.
+#[tokio::test(start_paused = true)]
+#[ignore = "needs root or file system tools: tests/all runs it"]
+async fn a_request_only_unlinks_an_expired_entry_whose_room_it_needs() {
+    let OnDisk { machine, .. } = &OnDisk::new("xfs");
+    let pool = machine.open();
+    create_written(machine, &pool, "pvc-old", 30 * MIB);
+    let image = fs::File::open(file_of(machine, "pvc-old")).unwrap();
+    attach_once(&pool, "pvc-old");
+    discard(&pool, "pvc-old", Some(60));
+    make(&pool, &Change::Create(spec("pvc-rest", free_mib(&pool) * MIB))).unwrap();
+    pool.tend_trash().unwrap();
+
+    tokio::time::advance(Duration::from_secs(60)).await;
+    make(&pool, &Change::Create(spec("pvc-new", 20 * MIB))).unwrap();
+
+    assert_eq!(pool.trash(None).unwrap(), []);
+    assert_eq!(image.metadata().unwrap().len(), 30 * MIB, "it was truncated");
+}
+
 /// No guard runs here, as while the service is down.
 #[test]
 #[ignore = "needs root or file system tools: tests/all runs it"]

@@ -61,8 +61,8 @@ impl Trash {
     }
 
     /// The caller holds [`Trash::leaving`].
-    fn remove_expired(&self, id: &VolumeId) -> Result<()> {
-        self.remove_entry(id)?;
+    fn remove_expired(&self, id: &VolumeId, freeing: Freeing) -> Result<()> {
+        self.remove_entry(id, freeing)?;
         tracing::info!(entry = %id, "an entry of the trash has expired");
         Ok(())
     }
@@ -75,7 +75,7 @@ impl Trash {
         let expire = |id: &VolumeId| {
             let _leaving = caller::lock(&self.leaving)?;
             if self.index.read_trashed(id)?.is_none_or(|entry| is_over(&entry)) {
-                self.remove_expired(id)?;
+                self.remove_expired(id, Freeing::Now)?;
             }
             Ok(())
         };
@@ -108,7 +108,10 @@ impl Trash {
             let mut removed = self.index.entries().trash();
             removed.retain(|(_, entry)| entry.removal().is_some());
             removed.sort_by_key(|(_, entry)| Reverse(entry.removal().map(|it| (it.data_bytes, it.at_ms))));
-            removed.iter().skip(MAX_LISTED_REMOVALS).try_for_each(|(id, _)| self.remove_entry(id))?;
+            removed
+                .iter()
+                .skip(MAX_LISTED_REMOVALS)
+                .try_for_each(|(id, _)| self.remove_entry(id, Freeing::Now))?;
         }
         result
     }
@@ -253,7 +256,7 @@ impl Trash {
         let Some(image) = entry.kept() else { return Ok(()) };
         // A hold can end together with the entry's time, and then nothing is lost that the operator has to be told about.
         if is_over(&entry) && self.lets_entries_expire() {
-            return self.remove_expired(id);
+            return self.remove_expired(id, freeing);
         }
         let _changing = self.index.changing([Key::Trash(id.clone())]);
         let at_ms = now_ms();
@@ -272,8 +275,7 @@ impl Trash {
             self.records.with_room(|| self.records.store_trashed(id, &record))
         };
         let is_noted = entry.record.as_ref().is_none_or(|record| note(record).is_ok());
-        let remove = if freeing == Freeing::Now { <dyn Store>::erase } else { <dyn Store>::remove };
-        self.records.with_room(|| remove(&*self.store, &self.records.trash_file(id)))?;
+        self.remove_image(id, freeing)?;
         self.count_early_removal();
         tracing::warn!(entry = entry.name(id), reason, "removed an entry from the trash before its time");
         match &entry.record {
@@ -305,16 +307,21 @@ impl Trash {
             (Some(Place::Prepared { .. }), false) => return Ok(self.remove_prepared(id)?),
             _ => {}
         }
-        self.remove_entry(id)?;
+        self.remove_entry(id, Freeing::Now)?;
         tracing::info!(entry = %id, was_undeleted = only_if_undeleted, "purged an entry of the trash");
         Ok(())
     }
 
     /// The caller holds [`Trash::leaving`].
-    fn remove_entry(&self, id: &VolumeId) -> Result<()> {
+    fn remove_entry(&self, id: &VolumeId, freeing: Freeing) -> Result<()> {
         let _changing = self.index.changing([Key::Trash(id.clone())]);
-        self.records.with_room(|| self.store.erase(&self.records.trash_file(id)))?;
+        self.remove_image(id, freeing)?;
         self.records.remove_trashed(id)
+    }
+
+    fn remove_image(&self, id: &VolumeId, freeing: Freeing) -> Result<()> {
+        let remove = if freeing == Freeing::Now { <dyn Store>::erase } else { <dyn Store>::remove };
+        self.records.with_room(|| remove(&*self.store, &self.records.trash_file(id)))
     }
 }
 
