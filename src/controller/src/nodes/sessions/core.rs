@@ -288,18 +288,21 @@ impl Sessions {
     }
 
     /// The nodes that may have the volume connected: those whose last report says so, even if their session
-    /// is lost. For [`SESSION_TIMEOUT`] after this replica became leader, also those that were declared off
-    /// without a report of their own, until they report.
+    /// is lost. Also those that were declared off without a report of their own: while they cannot read their
+    /// connections, and for [`SESSION_TIMEOUT`] after this replica became leader, until they report.
     pub(crate) fn nodes_with(&self, volume: &VolumeId, state: &State, now: Duration) -> BTreeSet<NodeId> {
-        let has = |content: &Content| matches!(content.of(volume), Some(Entry::Connected(_)));
+        let declared_off = state.volume(volume).map_or(&[][..], |volume| volume.departures.unreported());
+        let may_have = |node: &NodeId, content: &Content| match content.of(volume) {
+            Some(Entry::Connected(_)) => true,
+            Some(Entry::Unseen(_)) => declared_off.contains(node),
+            None => false,
+        };
         let reports = self.sessions.iter().map(|(node, session)| (node, &session.content)).chain(&self.ended);
         let mut nodes: BTreeSet<NodeId> =
-            reports.filter(|(_, content)| has(content)).map(|(node, _)| node.clone()).collect();
+            reports.filter(|(node, content)| may_have(node, content)).map(|(node, _)| node.clone()).collect();
         let leading_for = self.leader_term.as_ref().map(|term| now.saturating_sub(term.since));
         if leading_for.is_some_and(|leading_for| leading_for < SESSION_TIMEOUT) {
-            let declared_off =
-                state.volume(volume).into_iter().flat_map(|volume| volume.departures.unreported());
-            let without_report = declared_off.filter(|node| !self.last_report_at.contains_key(*node));
+            let without_report = declared_off.iter().filter(|node| !self.last_report_at.contains_key(*node));
             nodes.extend(without_report.cloned());
         }
         nodes

@@ -294,6 +294,24 @@ fn a_node_that_may_have_a_volume_connected_is_remembered_after_its_session() {
 }
 
 #[test]
+fn a_node_that_was_declared_off_may_have_the_volume_until_it_can_read_its_connections() {
+    let mut leader = Fixture::new();
+    let up_to = leader.attach("a");
+    let message_count = leader.state.nodes()[&node("a")].message_count;
+    let proof = OffProof::Operator { name: "dev".to_owned() };
+    leader.apply(Command::NodeIsOff { node: node("a"), volume: None, up_to, message_count, proof });
+    leader.report_now(1, "a", 0, &[held()]);
+
+    let incomplete = NodeReport { incomplete: "no fabric".to_owned(), ..leader.report("a", 0, &[]) };
+    leader.receive(1, incomplete);
+    leader.assert_unknown("a", "no fabric");
+    assert_eq!(leader.nodes_with(), [node("a")]);
+
+    leader.report_now(1, "a", 0, &[]);
+    assert_eq!(leader.nodes_with(), []);
+}
+
+#[test]
 fn a_session_expires_after_thirty_seconds_without_a_report() {
     let mut leader = Fixture::new();
     leader.attach("a");
