@@ -175,24 +175,26 @@ async fn the_next_leader_continues_an_unpublish() -> Result<()> {
     .await
 }
 
+/// Returns once the leader knows of the connection, which is in use.
+async fn connect_without_attachment(lab: &Lab, volume: &Volume) -> Result<()> {
+    wait_for_session(lab).await?;
+    hold(lab, volume)?;
+    fs::write(file(lab, "connected", volume), "nqn = \"n\"\naddress = \"a\"\nsize_bytes = 4096\n")?;
+    let leader = lab.leader_name().await?;
+    eventually("the leader reports the connection", async || {
+        let log = fs::read_to_string(lab.log_path(&leader))?;
+        ensure!(log.contains("connected on a node that has no attachment to it"), "no such line in the log");
+        Ok(())
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_volume_with_an_unknown_connection_is_not_deleted() -> Result<()> {
     Lab::run(async |lab| {
         let csi = lab.csi(&lab.leader_name().await?)?;
         let volume = volume(&csi, "stray").await?;
-        wait_for_session(lab).await?;
-        hold(lab, &volume)?;
-        fs::write(file(lab, "connected", &volume), "nqn = \"n\"\naddress = \"a\"\nsize_bytes = 4096\n")?;
-        let leader = lab.leader_name().await?;
-        eventually("the leader reports the connection", async || {
-            let log = fs::read_to_string(lab.log_path(&leader))?;
-            ensure!(
-                log.contains("connected on a node that has no attachment to it"),
-                "no such line in the log"
-            );
-            Ok(())
-        })
-        .await?;
+        connect_without_attachment(lab, &volume).await?;
         let refused = csi.delete(&volume.id).await;
         let names =
             |status: &Status| status.code() == Code::FailedPrecondition && status.message().contains(NODE);
@@ -208,6 +210,23 @@ async fn a_volume_with_an_unknown_connection_is_not_deleted() -> Result<()> {
         // The leader needs the node's next report.
         eventually("the volume is deleted", async || csi.delete(&volume.id).await.context("refused")).await?;
         Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_names_the_node_for_which_a_deletion_has_waited_in_vain() -> Result<()> {
+    Lab::run(async |lab| {
+        let csi = lab.csi(&lab.follower_name().await?)?;
+        let volume = volume(&csi, "stray").await?;
+        connect_without_attachment(lab, &volume).await?;
+        lab.kill(NODE)?;
+
+        // Longer than the controller's wait.
+        let refused = csi.within(Duration::from_secs(30)).delete(&volume.id).await;
+
+        ensure!(refused.as_ref().is_err_and(|status| status.message().contains(NODE)), "{refused:?}");
+        lab.start_again(NODE).await
     })
     .await
 }

@@ -234,16 +234,22 @@ impl ControllerService {
             return Ok(());
         }
         let wait_until = deadline.min(tasks::now() + Duration::from_millis(REPORTS_TIMEOUT_MS));
+        let pause = Duration::from_millis(REPORTS_POLL_MS);
+        let mut last_refusal = None;
         loop {
-            let reports = self.leader.connection_states(id, &[], true, wait_until).await;
-            let reports = reports.map_err(|reason| status::no_quorum(&reason))?;
+            let reports = match self.leader.connection_states(id, &[], true, wait_until).await {
+                Ok(reports) => reports,
+                // The last round may have too little time to reach the leader, which is no fault of the controllers.
+                Err(reason) => return Err(last_refusal.unwrap_or_else(|| status::no_quorum(&reason))),
+            };
             let Some(Objection { status, may_pass }) = objection_to_deletion(id, reports) else {
                 return Ok(());
             };
-            if !may_pass || tasks::now() >= wait_until {
+            if !may_pass || tasks::now() + pause >= wait_until {
                 return Err(status);
             }
-            tasks::sleep(Duration::from_millis(REPORTS_POLL_MS)).await;
+            last_refusal = Some(status);
+            tasks::sleep(pause).await;
         }
     }
 
