@@ -185,6 +185,28 @@ async fn a_request_only_unlinks_an_expired_entry_whose_room_it_needs() {
     assert_eq!(image.metadata().unwrap().len(), 30 * MIB, "it was truncated");
 }
 
+/// The open file stands for an image of very many extents, which XFS takes seconds to free.
+#[tokio::test(start_paused = true)]
+#[ignore = "needs root or file system tools: tests/all runs it"]
+async fn an_attachment_costs_no_entry_for_the_room_that_its_volumes_creation_has_made() {
+    let OnDisk { machine, .. } = &OnDisk::new("xfs");
+    let pool = open_overcommitted(machine);
+    create_written(machine, &pool, "pvc-old", 100 * MIB);
+    let _image = fs::File::open(file_of(machine, "pvc-old")).unwrap();
+    attach_once(&pool, "pvc-old");
+    discard(&pool, "pvc-old", Some(60));
+    fill_trash(machine, &pool, &["pvc-young"], 10);
+    leave_mib(machine, 60);
+    pool.tend_trash().unwrap();
+    make(&pool, &Change::Create(spec("pvc-rest", free_mib(&pool) * MIB))).unwrap();
+
+    tokio::time::advance(Duration::from_secs(60)).await;
+    make(&pool, &Change::Create(spec("pvc-new", 80 * MIB))).unwrap();
+    make(&pool, &attach("pvc-new", "b", 9)).unwrap();
+
+    assert_eq!(labels(&pool), ["pvc-young"]);
+}
+
 /// No guard runs here, as while the service is down.
 #[test]
 #[ignore = "needs root or file system tools: tests/all runs it"]

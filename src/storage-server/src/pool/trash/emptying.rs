@@ -190,6 +190,8 @@ impl Trash {
         // First, as a purge or an expiry may be making the room.
         let _leaving = caller::lock(&self.leaving)?;
         let mut candidates = self.candidates(reach);
+        // In an overcommitted pool, the attachment that follows removes entries by the file system's free space.
+        let freeing = if self.config.overcommit_percent > 100 { Freeing::Now } else { Freeing::Soon };
         let mut failure = None;
         while let bytes @ 1.. = missing_bytes()? {
             let Some(chosen) = self.census.choose(&keys_of(&candidates), bytes) else {
@@ -197,7 +199,7 @@ impl Trash {
             };
             for (id, _) in candidates.extract_if(.., |(id, _)| chosen.contains(&Key::Trash(id.clone()))) {
                 // One that cannot be removed must not protect the others.
-                failure = self.remove_early(&id, reason, Freeing::Soon).err().or(failure);
+                failure = self.remove_early(&id, reason, freeing).err().or(failure);
             }
         }
         Ok(true)
