@@ -287,15 +287,21 @@ impl Sessions {
         Observation { connection, order: *order }
     }
 
-    /// The nodes that may have the volume connected: those whose last report says so, even if their session
-    /// is lost. Also those that were declared off without a report of their own: while they cannot read their
-    /// connections, and for [`SESSION_TIMEOUT`] after this replica became leader, until they report.
+    /// The nodes that may have the volume connected: those whose last report names it, even if their session is
+    /// lost. A node that was declared off without a report of its own also counts while its report is incomplete,
+    /// and for [`SESSION_TIMEOUT`] after this replica became leader, until it reports. It no longer counts once it
+    /// has been silent for [`LAST_REPORT_RETENTION`].
     pub(crate) fn nodes_with(&self, volume: &VolumeId, state: &State, now: Duration) -> BTreeSet<NodeId> {
-        let declared_off = state.volume(volume).map_or(&[][..], |volume| volume.departures.unreported());
+        let known = state.volume(volume);
+        let declared_off = known.map_or(&[][..], |volume| volume.departures.unreported());
+        let is_heard = |node: &NodeId| {
+            self.last_report_at(node).is_some_and(|at| now.saturating_sub(at) < LAST_REPORT_RETENTION)
+        };
         let may_have = |node: &NodeId, content: &Content| match content.of(volume) {
-            Some(Entry::Connected(_)) => true,
-            Some(Entry::Unseen(_)) => declared_off.contains(node),
             None => false,
+            Some(_) if declared_off.contains(node) => is_heard(node),
+            Some(Entry::Connected(_)) => true,
+            Some(Entry::Unseen(_)) => known.is_some() && content.names(volume),
         };
         let reports = self.sessions.iter().map(|(node, session)| (node, &session.content)).chain(&self.ended);
         let mut nodes: BTreeSet<NodeId> =
@@ -392,7 +398,7 @@ impl Sessions {
                 }
                 known.time = time;
                 if let Some(content) = report.content {
-                    known.content = content;
+                    known.content = content.after(Some(&known.content), state);
                 }
                 // The time that seemed to go back was that of an older session, whose first report arrived
                 // late.
@@ -414,6 +420,8 @@ impl Sessions {
                 // The node has received no order in this session yet, whatever number it sends.
                 let time = ReportTime { order: 0, ..time };
                 let content = report.content.ok_or(Refused::IncompleteFirstReport)?;
+                let last = earlier.as_ref().map(|earlier| &earlier.content).or(self.ended.get(node));
+                let content = content.after(last, state);
                 if let Some(earlier) = earlier {
                     let why = Refused::Superseded(node.clone());
                     effects.push(Effect::Close { session: earlier.id, why });

@@ -1,7 +1,7 @@
 //! A node's report: parsed once, with bounds on everything that a node can send.
 
 use proto::node::v1;
-use state_machine::{BootId, IdError, Nqn, VolumeId};
+use state_machine::{BootId, IdError, Nqn, State, VolumeId};
 
 use super::connection::Usage;
 
@@ -77,6 +77,22 @@ impl Content {
             Ok(found) => self.volumes.get(found).map(|(_, entry)| entry.into()),
             Err(_) => self.incomplete.as_ref().map(|why| Entry::Unseen(why.to_string())),
         }
+    }
+
+    /// Whether the volume has an entry of its own, and is not just one of all those that an incomplete report leaves open.
+    pub(crate) fn names(&self, volume: &VolumeId) -> bool {
+        self.volumes.binary_search_by(|(id, _)| id.cmp(volume)).is_ok()
+    }
+
+    /// An incomplete report ends no connection, so it goes on naming the volumes of the last one. Only those of the
+    /// ledger, which bounds their number.
+    pub(crate) fn after(self, last: Option<&Self>, state: &State) -> Self {
+        let Some((why, last)) = self.incomplete.as_ref().zip(last) else { return self };
+        let left_open = last.volumes.iter().filter(|(id, _)| !self.names(id) && state.volume(id).is_some());
+        let mut volumes = self.volumes.to_vec();
+        volumes.extend(left_open.map(|(id, _)| (id.clone(), CompactEntry::Unseen(why.clone()))));
+        volumes.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
+        Self { volumes: volumes.into_boxed_slice(), ..self }
     }
 
     /// The volumes that are connected, or about to be.

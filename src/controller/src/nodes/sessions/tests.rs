@@ -97,6 +97,13 @@ impl Fixture {
         leader
     }
 
+    fn attach_and_declare_off(&mut self, name: &str) {
+        let up_to = self.attach(name);
+        let message_count = self.state.nodes()[&node(name)].message_count;
+        let proof = OffProof::Operator { name: "dev".to_owned() };
+        self.apply(Command::NodeIsOff { node: node(name), volume: None, up_to, message_count, proof });
+    }
+
     fn nodes_with(&self) -> Vec<NodeId> {
         self.core.nodes_with(&volume(), &self.state, self.now).into_iter().collect()
     }
@@ -263,9 +270,12 @@ fn a_volume_is_connected_absent_or_unknown() {
     let incomplete = NodeReport { incomplete: "no fabric".to_owned(), ..leader.report("a", 0, &[]) };
     leader.receive(1, incomplete);
     leader.assert_unknown("a", "no fabric");
-    assert_eq!(leader.nodes_with(), [], "no report says that it is connected");
+    assert_eq!(leader.nodes_with(), [node("a")], "no report says that its connection has ended");
 
     leader.report_now(1, "a", 0, &[]);
+    let incomplete = NodeReport { incomplete: "no fabric".to_owned(), ..leader.report("a", 0, &[]) };
+    leader.receive(1, incomplete);
+    assert_eq!(leader.nodes_with(), [], "no report since its end says that it is connected");
     leader.step(Event::Ended { session: SessionId(1), node: node("a") });
     leader.assert_unknown("a", "no session");
 }
@@ -294,13 +304,35 @@ fn a_node_that_may_have_a_volume_connected_is_remembered_after_its_session() {
 }
 
 #[test]
+fn an_incomplete_report_of_a_new_session_does_not_end_a_connection() {
+    let mut leader = Fixture::new();
+    leader.report_now(1, "a", 0, &[held()]);
+    leader.step(Event::Ended { session: SessionId(1), node: node("a") });
+
+    for session in [2, 3] {
+        let incomplete = NodeReport { incomplete: "no fabric".to_owned(), ..leader.report("a", 0, &[]) };
+        leader.receive(session, incomplete);
+        assert_eq!(leader.nodes_with(), [node("a")]);
+    }
+}
+
+#[test]
+fn the_last_report_of_a_node_that_was_declared_off_counts_for_ten_minutes() {
+    let mut leader = Fixture::new();
+    leader.attach_and_declare_off("a");
+    leader.report_now(1, "a", 0, &[held()]);
+    leader.step(Event::Ended { session: SessionId(1), node: node("a") });
+
+    leader.now += Duration::from_secs(599);
+    assert_eq!(leader.nodes_with(), [node("a")]);
+    leader.now += Duration::from_secs(1);
+    assert_eq!(leader.nodes_with(), []);
+}
+
+#[test]
 fn a_node_that_was_declared_off_may_have_the_volume_until_it_can_read_its_connections() {
     let mut leader = Fixture::new();
-    let up_to = leader.attach("a");
-    let message_count = leader.state.nodes()[&node("a")].message_count;
-    let proof = OffProof::Operator { name: "dev".to_owned() };
-    leader.apply(Command::NodeIsOff { node: node("a"), volume: None, up_to, message_count, proof });
-    leader.report_now(1, "a", 0, &[held()]);
+    leader.attach_and_declare_off("a");
 
     let incomplete = NodeReport { incomplete: "no fabric".to_owned(), ..leader.report("a", 0, &[]) };
     leader.receive(1, incomplete);
