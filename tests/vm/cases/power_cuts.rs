@@ -55,10 +55,15 @@ pub(super) async fn during_a_publish(lab: &mut VmLab) -> Result<()> {
     node.sh(&script(Write::First, &device, 0)).await?;
     volume.take(lab, NODE).await?;
     let has_no_host = async || server.sh(&format!("test -z \"$(ls {POOL}/.rds-csi/hosts)\"")).await;
+    let await_no_key = async || server.eventually("the node's key is gone", PROGRESS_MS, &has_no_host).await;
     for &cache in ALL_DISKS {
+        // This cut only changes the cache, and must not undo the key's removal. The server's process outlives a simulated cut, and
+        // only a new process looks for keys that are left.
+        await_no_key().await?;
+        server.run(&["sync"]).await?;
         disk.cut_power(cache).await?;
         for requests in 0.. {
-            server.eventually("the node's key is gone", PROGRESS_MS, &has_no_host).await?;
+            await_no_key().await?;
             disk.fail_after("\"generation\"", requests).await?;
             let is_answered = volume.try_attach(lab, NODE).await?.is_ok();
             ensure!(!is_answered || requests > 0, "the disk has not failed");
