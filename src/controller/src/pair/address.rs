@@ -6,7 +6,7 @@ use state_machine::Side;
 use tasks::Instant;
 
 /// Longer than the standby needs to notice that the address answers again.
-const LOST_AFTER: Duration = Duration::from_secs(10);
+pub(super) const LOST_AFTER: Duration = Duration::from_secs(10);
 /// If the next primary is not reached either, the network itself is probably down, and the roles change only this often.
 const CHANGE_INTERVAL: Duration = Duration::from_secs(300);
 

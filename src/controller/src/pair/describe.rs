@@ -19,6 +19,9 @@ const DIFFERED: &str = "the copies differed in the last verification; check both
 const IF_LOST: &str = "for a server that is lost for good, see docs/pair.md";
 const MISSES_PRIMARY: &str =
     "it gets no answer from the floating address; check the storage network of both servers";
+/// Still a problem, as a switch-over is refused until the standby has an answer.
+const AWAITS_PRIMARY: &str =
+    "the primary has only just begun to serve, and has not been reached yet; look again in a few seconds";
 
 /// A command of `ctl pair` for this appliance, quoted.
 fn command(name: &ApplianceName, words: &str) -> String {
@@ -45,7 +48,7 @@ pub(super) fn pair(
     };
     let server = |index: usize| v1::PairServer {
         address: config.servers[index].to_string(),
-        ..server(situation, index, &heard[index])
+        ..server(situation, index, heard)
     };
     let servers = vec![server(0), server(1)];
     let verifications = heard.iter().filter_map(|it| it.answer.as_ref().ok()?.checks.verification);
@@ -81,7 +84,8 @@ fn unless_gone<'a>(seen: Seen<'a>, heard: &'a Heard) -> Seen<'a> {
     }
 }
 
-fn server(situation: &Situation<'_>, index: usize, heard: &Heard) -> v1::PairServer {
+fn server(situation: &Situation<'_>, index: usize, both: &[Heard; 2]) -> v1::PairServer {
+    let (heard, other) = (&both[index], &both[1 - index]);
     let report = situation.servers[index].report();
     let of_other = || Some(situation.servers[1 - index].report()?.side.other());
     let side: Option<Side> = heard.answer.as_ref().ok().map(|last| last.side).or_else(of_other);
@@ -94,7 +98,7 @@ fn server(situation: &Situation<'_>, index: usize, heard: &Heard) -> v1::PairSer
         (Some(_) | None, _) => "unknown",
     };
     let problem = match report {
-        Some(report) => problem(situation, report).unwrap_or_default(),
+        Some(report) => problem(situation, report, other).unwrap_or_default(),
         None => heard.answer.as_ref().err().map_or(NO_ANSWER, String::as_str).to_owned(),
     };
     v1::PairServer {
@@ -108,7 +112,7 @@ fn server(situation: &Situation<'_>, index: usize, heard: &Heard) -> v1::PairSer
     }
 }
 
-fn problem(situation: &Situation<'_>, report: &Report) -> Option<String> {
+fn problem(situation: &Situation<'_>, report: &Report, other: &Heard) -> Option<String> {
     let is_served = situation.seen(report.side.other()).report().is_some_and(|it| it.facts.is_serving());
     let observed = match report.facts.writing {
         Writing::Stalled => Some("its pool does not complete requests; see the kernel's log"),
@@ -116,7 +120,8 @@ fn problem(situation: &Situation<'_>, report: &Report) -> Option<String> {
             "its file system has shut down; see the kernel's log, and docs/pair.md, Repair the file system",
         ),
         Writing::Unknown | Writing::Prompt | Writing::Late => {
-            (report.checks.misses_primary && is_served).then_some(MISSES_PRIMARY)
+            let words = if other.has_just_begun_to_serve() { AWAITS_PRIMARY } else { MISSES_PRIMARY };
+            (report.checks.misses_primary && is_served).then_some(words)
         }
     };
     report.problem.as_deref().or(report.checks.obstacle.as_deref()).or(observed).map(str::to_owned)
@@ -334,6 +339,11 @@ mod tests {
 
     use super::*;
 
+    fn idle(side: Side) -> Report {
+        let (note, facts, checks) = Default::default();
+        Report { side, pair_id: 1, note, facts, checks, is_flushed: false, problem: None }
+    }
+
     #[test]
     fn a_silent_primary_that_may_serve_alone_is_unknown_and_no_reason_for_force() {
         let pair = Pair::founded_by(1, Side::First);
@@ -350,13 +360,35 @@ mod tests {
         assert!(text.contains("unknown") && !text.contains("I/O waits") && !text.contains(FORCE), "{text}");
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn the_network_is_not_blamed_for_the_time_in_which_the_primary_did_not_serve() {
+        let (mut primary, mut standby) = (idle(Side::First), idle(Side::Second));
+        let mut heard = [Heard::nothing(), Heard::nothing()];
+        heard[0].note(Ok(primary.clone()));
+        (primary.facts.is_primary, primary.facts.is_exporting) = (true, true);
+        primary.facts.is_open = Some(true);
+        standby.checks.misses_primary = true;
+
+        for (seconds, expected) in [(0, AWAITS_PRIMARY), (9, AWAITS_PRIMARY), (1, MISSES_PRIMARY)] {
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+            heard[0].note(Ok(primary.clone()));
+            heard[1].note(Ok(standby.clone()));
+            let situation = Situation {
+                cluster: &ClusterId::parse("one").unwrap(),
+                pair: Some(Pair::founded_by(1, Side::First)),
+                servers: heard.each_ref().map(Heard::seen),
+                owns_pool: true,
+                takes_over_automatically: false,
+                unchanged_for: Duration::ZERO,
+                misses_pool: false,
+            };
+            assert_eq!(server(&situation, 1, &heard).problem, expected, "after {seconds} s more");
+        }
+    }
+
     #[test]
     fn a_late_server_is_described_by_its_last_report() {
-        let (note, facts, checks) = Default::default();
-        let report =
-            Report { side: Side::First, pair_id: 1, note, facts, checks, is_flushed: false, problem: None };
-        let heard =
-            Heard { answer: Ok(report), asking_since: None, maintenance: None, knows_host_secrets: true };
+        let heard = Heard { answer: Ok(idle(Side::First)), ..Heard::nothing() };
         let has_report =
             |seconds| unless_gone(Seen::SilentFor(Duration::from_secs(seconds)), &heard).report().is_some();
         assert_eq!([2, 3].map(has_report), [true, false]);

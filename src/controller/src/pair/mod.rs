@@ -53,9 +53,38 @@ struct Heard {
     maintenance: Option<Maintenance>,
     /// By the last report.
     knows_host_secrets: bool,
+    /// When the server has last reported that it does not serve.
+    idle_at: Option<Instant>,
 }
 
 impl Heard {
+    fn nothing() -> Self {
+        Self {
+            answer: Err(describe::NO_ANSWER.to_owned()),
+            asking_since: None,
+            maintenance: None,
+            knows_host_secrets: false,
+            idle_at: None,
+        }
+    }
+
+    fn note(&mut self, answer: Result<Report, String>) {
+        if let Ok(Report { facts, checks, .. }) = &answer {
+            self.asking_since = None;
+            self.maintenance = Some(facts.maintenance);
+            self.knows_host_secrets = !checks.lacks_host_secrets;
+            if !facts.is_serving() {
+                self.idle_at = Some(tasks::now());
+            }
+        }
+        self.answer = answer;
+    }
+
+    /// Whether the standby's last requests for the floating address may be older than this server's service.
+    fn has_just_begun_to_serve(&self) -> bool {
+        self.idle_at.is_some_and(|at| tasks::since(at) < address::LOST_AFTER)
+    }
+
     fn has_answered(&self) -> bool {
         self.maintenance.is_some()
     }
@@ -80,13 +109,7 @@ pub(crate) struct Servers {
 
 impl Servers {
     pub(crate) fn new(config: PairConfig, logins: [Arc<dyn PairServer>; 2]) -> Self {
-        let nothing = Heard {
-            answer: Err(describe::NO_ANSWER.to_owned()),
-            asking_since: None,
-            maintenance: None,
-            knows_host_secrets: false,
-        };
-        let heard = watch::Sender::new([nothing.clone(), nothing]);
+        let heard = watch::Sender::new([Heard::nothing(), Heard::nothing()]);
         Self { config, logins, heard, known: Mutex::default(), misses_pool: AtomicBool::default() }
     }
 
@@ -265,15 +288,7 @@ impl<'a> Arbiter<'a> {
                 false
             });
             let answer = logins[index].follow(order.as_ref()).await.map_err(|error| error.to_string());
-            heard.send_modify(|heard| {
-                let asking_since = heard[index].asking_since.filter(|_| answer.is_err());
-                let maintenance =
-                    answer.as_ref().ok().map(|it| it.facts.maintenance).or(heard[index].maintenance);
-                let knows_host_secrets = answer
-                    .as_ref()
-                    .map_or(heard[index].knows_host_secrets, |it| !it.checks.lacks_host_secrets);
-                heard[index] = Heard { answer, asking_since, maintenance, knows_host_secrets };
-            });
+            heard.send_modify(|heard| heard[index].note(answer));
             let changed = async { while self.record() == record && applied.changed().await.is_ok() {} };
             let is_urgent = leads && heard.borrow()[index].answer.is_ok();
             let _ =
