@@ -8,8 +8,13 @@ use anyhow::{Context, Result};
 use crate::cluster::kubevirt::vmi_of;
 use crate::cluster::{Cluster, WAIT};
 
-/// Has a file for each VMI to which the handler is connected. A restart alone does not remove a stale one.
-const RECORDS: &str = "/var/run/kubevirt-private/ghost-records";
+/// Each has an entry for each VMI of the node. A restart alone does not remove a stale one.
+const RECORDS: [&str; 2] = [
+    // The connection to the pod.
+    "/var/run/kubevirt-private/ghost-records",
+    // That the pod's network is set up. With a stale entry, the VM's next pod on this node gets no bridge, and crashes.
+    "/var/run/kubevirt-private/network-info-cache",
+];
 
 /// Makes the handler of a node that the VM has left forget it, unless it has done so.
 pub(super) async fn forget(cluster: &Cluster, vm: &str, node: &str) -> Result<()> {
@@ -19,13 +24,15 @@ pub(super) async fn forget(cluster: &Cluster, vm: &str, node: &str) -> Result<()
     let pods = cluster.api.list(&format!("/api/v1/namespaces/kubevirt/pods?{selectors}")).await?;
     let pod = pods.first().and_then(|pod| pod["metadata"]["name"].as_str()).context("no virt-handler")?;
     let kubectl = |words: &[&str]| cluster.kubectl(&[&["--namespace", "kubevirt"], words].concat());
+    let [connection, network] = RECORDS.map(|directory| format!("{directory}/{uid}"));
     let removed =
-        kubectl(&["exec", pod, "--container=virt-handler", "--", "rm", "-fv", &format!("{RECORDS}/{uid}")])?;
+        kubectl(&["exec", pod, "--container=virt-handler", "--", "rm", "-rfv", &connection, &network])?;
     if removed.is_empty() {
         return Ok(());
     }
-    cluster
-        .print(&format!("virt-handler on {node} has kept its connection to the old pod, and is restarted"));
+    cluster.print(&format!(
+        "virt-handler on {node} has not forgotten the old pod, and is restarted:\n{removed}"
+    ));
     kubectl(&["delete", "pod", pod, WAIT])?;
     kubectl(&["rollout", "status", "daemonset/virt-handler", WAIT]).map(drop)
 }

@@ -259,8 +259,14 @@ impl Migration<'_> {
             Ok(status)
         };
         let status = self.cluster.eventually(&format!("the migration is {phases:?}"), settled).await?;
-        ensure!(status["phase"] != "Failed", "{status}");
+        ensure!(status["phase"] != "Failed", "{status}\n{}", self.log_of_target(&status));
         Ok(())
+    }
+
+    fn log_of_target(&self, status: &Value) -> String {
+        let Some(pod) = status["migrationState"]["targetPod"].as_str() else { return "no target".into() };
+        let log = self.cluster.in_namespace(&["logs", pod, "--container=compute", "--tail=30"]);
+        log.unwrap_or_else(|error| format!("cannot read the log of {pod}: {error:#}"))
     }
 
     pub(super) async fn is_running(&self) -> Result<bool> {
