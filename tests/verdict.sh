@@ -68,7 +68,7 @@ run_part() {
     set +e
     (
         set -e
-        "$part"
+        if $is_by_case; then run_by_case "$inputs"; else "$part"; fi
     ) </dev/null
     result=$?
     set -e
@@ -123,15 +123,21 @@ verdict() {
 }
 
 main() {
-    local part status=0 summary=() parts=(gate "${searches[@]}" "${suites[@]%:*}")
+    local part status=0 is_by_case=false summary=() parts=(gate "${searches[@]}" "${suites[@]%:*}")
     if [ "$*" = --verdict ]; then
         verdict
         exit
     fi
+    if [ "$*" = "--by-case pair" ]; then
+        . tests/by-case.sh
+        refuse_deviations
+        is_by_case=true
+        shift
+    fi
     [ $# -gt 0 ] || set -- "${parts[@]:1}"
     for part; do
         [[ $part != *' '* && " ${parts[*]} " == *" $part "* ]] || {
-            echo "tests/long: unknown part '$part'; use --verdict alone, or some of: ${parts[*]}" >&2
+            echo "tests/long: unknown part '$part'; use --verdict alone, --by-case pair, or some of: ${parts[*]}" >&2
             exit 2
         }
     done
