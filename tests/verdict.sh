@@ -63,6 +63,8 @@ run_part() {
     kept=$(awk -v inputs="$inputs" '$1 != "passed" && !($1 == "failed" && NF > 3 && $3 != inputs)' <<<"$before")
     # Written first, as a part that hangs is killed together with this script.
     write_records "$part" "$kept" "failed $run"
+    # This run may fail in a case that has passed alone.
+    $is_by_case || write_records "$part.cases"
 
     # Bash suspends `set -e` in a command whose status is tested.
     set +e

@@ -76,6 +76,14 @@ fn the_failure_of_a_case_needs_a_cause() {
 }
 
 #[test]
+fn each_case_runs_again_after_the_whole_suite_has_failed() {
+    let tree = Tree::new();
+    tree.run("DO='[ $name != c ]'");
+    tree.shell("DO=false tests/long pair || true");
+    assert_eq!(tree.run(""), "a_b a c");
+}
+
+#[test]
 fn a_case_that_has_passed_on_other_files_runs_again() {
     let tree = Tree::new();
     tree.run("DO='[ $name != c ]'");
