@@ -13,7 +13,7 @@ use tests::{Lab, tools};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
-const RUN_LIMIT_S: u64 = 240;
+pub(crate) const RUN_LIMIT_S: u64 = 240;
 
 /// How long a program may take to exit after SIGTERM.
 const STOP_LIMIT_S: u64 = 20;

@@ -15,6 +15,7 @@ use tonic::{Code, Status};
 
 use super::overdue::{event_timeout, poll_until};
 use super::timeline::Step;
+use crate::dev::clients::Leader;
 use crate::dev::cluster::{Cluster, ClusterBuilder};
 
 /// Time limit for one call, which may include an election and the appliance's latencies.
@@ -84,6 +85,11 @@ impl Actors {
             .context("cannot connect to the appliance")?;
         let can_cut = appliance.confirm_cuts().await.context("cannot read the appliance's capabilities")?;
         Ok(Self { cluster, appliance, can_cut })
+    }
+
+    /// Waits for a leader.
+    pub(crate) async fn leader(&self) -> anyhow::Result<Leader> {
+        self.cluster.leader(Duration::from_millis(LEADER_LIMIT_MS)).await
     }
 
     /// Logs where the processes' logs are, after a failed scenario.

@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail, ensure};
 use proto::operator::v1::{Migration, Record, StatusRequest, Volume};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::actors::{Actors, Disk, LEADER_LIMIT_MS, SOURCE, TARGET, describe_attachments};
+use super::actors::{Actors, Disk, SOURCE, TARGET, describe_attachments};
 use super::failover::first_read;
 use super::timeline::{Aborted, Step, Timeline};
 use crate::dev::clients::Leader;
@@ -22,6 +22,9 @@ pub(crate) const EVENT_TIMEOUT_MS: u64 = 30_000;
 const POLL_INTERVAL_MS: u64 = 10;
 /// How long before its deadline a migration is polled.
 const WATCH_BEFORE_MS: u64 = 2_000;
+/// How long before a planned kill the leader is looked up. An earlier one may have become a follower.
+const CHOOSE_BEFORE: Duration = Duration::from_secs(5);
+
 /// The time at which a migration becomes overdue.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Deadline {
@@ -54,6 +57,21 @@ pub(crate) fn event_timeout() -> Duration {
     Duration::from_millis(EVENT_TIMEOUT_MS)
 }
 
+/// Repeats `read` until it succeeds within one leader's term: a busy machine has elections that no scenario has planned.
+pub(crate) async fn within_one_term<T>(
+    actors: &Actors,
+    what: &str,
+    read: impl AsyncFn(&Leader) -> anyhow::Result<T>,
+) -> anyhow::Result<(Leader, T)> {
+    poll_until(event_timeout(), what, async || {
+        let leader = actors.leader().await?;
+        let found = read(&leader).await?;
+        ensure!(actors.leader().await? == leader, "{} lost leadership", leader.name);
+        Ok((leader, found))
+    })
+    .await
+}
+
 /// Reads the running migration's deadline from the leader.
 pub(crate) async fn deadline(
     timeline: &mut Timeline,
@@ -62,10 +80,13 @@ pub(crate) async fn deadline(
 ) -> Result<Deadline, Aborted> {
     timeline
         .step("the VM runs; the migration has a timeout of 30 s", async |step| {
-            let leader = actors.cluster.leader(Duration::from_millis(LEADER_LIMIT_MS)).await?;
-            let requested_at = Instant::now();
-            let volume = actors.history(&leader.name, disk).await?;
-            ensure!(volume.by_leader, "{} lost leadership", leader.name);
+            let (_, (requested_at, volume)) = within_one_term(actors, "the leader's clock", async |leader| {
+                let requested_at = Instant::now();
+                let volume = actors.history(&leader.name, disk).await?;
+                ensure!(volume.by_leader, "{} lost leadership", leader.name);
+                Ok((requested_at, volume))
+            })
+            .await?;
             let migration = volume.migration.context("there is no migration")?;
             step.equal("its timeout in ms", TIMEOUT_SECONDS * 1_000, migration.timeout_ms);
             let left = migration.deadline_ms.saturating_sub(volume.ledger_time_ms);
@@ -86,8 +107,10 @@ pub(crate) async fn kill_leader(
     at: Option<Instant>,
     before: impl FnOnce(&mut Actors) -> anyhow::Result<()>,
 ) -> anyhow::Result<Leader> {
-    let limit = Duration::from_millis(LEADER_LIMIT_MS);
-    let killed = actors.cluster.leader(limit).await?;
+    if let Some(at) = at {
+        sleep_until(at - CHOOSE_BEFORE).await;
+    }
+    let killed = actors.leader().await?;
     let through = survivors(actors, &killed).into_iter().next().context("there is only one controller")?;
     // Connects before the kill, so that only the election is measured.
     let mut reader = actors.cluster.operator(&through)?;
@@ -100,7 +123,7 @@ pub(crate) async fn kill_leader(
     actors.cluster.kill(&killed.name)?;
     let (without_leader, _) = first_read(&mut reader, disk, killed_at).await?;
     step.measure(format!("from the kill until {through} answered a linearizable read"), without_leader);
-    let next = actors.cluster.leader(limit).await?;
+    let next = actors.leader().await?;
     let is_new = next.id != killed.id && next.term > killed.term;
     let expected = format!("not {}, in a term after {}", killed.name, killed.term);
     step.check("the new leader", is_new, expected, format!("{} in term {}", next.name, next.term));
@@ -207,11 +230,12 @@ pub(crate) fn log_lines(actors: &Actors, name: &str, fragments: &[&str]) -> anyh
     Ok(text.lines().filter(has_all).map(str::to_owned).collect())
 }
 
-/// Waits until a process has logged a line with all these fragments, and returns the last one.
-pub(crate) async fn wait_for_line(actors: &Actors, name: &str, fragments: &[&str]) -> anyhow::Result<String> {
-    poll_until(event_timeout(), "a line in the log (--log has to be at info or above)", async || {
-        let line = log_lines(actors, name, fragments)?.pop();
-        line.with_context(|| format!("{name} has not logged {fragments:?}"))
+/// The last line with all these fragments that the leader has logged in its current term.
+pub(crate) fn line_of_term(actors: &Actors, leader: &Leader, fragments: &[&str]) -> anyhow::Result<String> {
+    let term = format!(" term={} ", leader.term);
+    let line = log_lines(actors, &leader.name, fragments)?.into_iter().rfind(|line| line.contains(&term));
+    line.with_context(|| {
+        let Leader { name, term, .. } = leader;
+        format!("{name} has not logged {fragments:?} in term {term} (--log has to be at info or above)")
     })
-    .await
 }

@@ -1,15 +1,16 @@
 //! A migration that takes three times its timeout with both nodes in use. It is reported, also by the next
 //! leader, and nothing is detached. It succeeds when the source is detached.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
-use tokio::time::sleep;
+use anyhow::ensure;
+use tokio::time::{Instant, sleep};
 
-use super::actors::{Actors, Disk, LEADER_LIMIT_MS, SOURCE, TARGET};
+use super::actors::{Actors, Disk, SOURCE, TARGET};
 use super::overdue::{
-    self, CLASS, Deadline, TIMEOUT_SECONDS, becomes_overdue, event_timeout, kill_leader, note_history,
-    phases, poll_until, records, running, stop_vm, survivors, wait_for_line,
+    self, CLASS, Deadline, TIMEOUT_SECONDS, becomes_overdue, kill_leader, line_of_term, note_history, phases,
+    records, running, stop_vm, survivors, within_one_term,
 };
 use super::timeline::{Aborted, Step, Timeline};
 use super::{failover, migration};
@@ -22,6 +23,9 @@ const OBSERVATION_INTERVAL_MS: u64 = 500;
 const MIN_OBSERVATIONS: usize = 20;
 /// The gauge of overdue migrations.
 const OVERDUE: &str = "rds_csi_migration_overdue_migrations";
+
+/// The gauge's value for each controller that answers.
+type Gauges = BTreeMap<String, String>;
 
 pub(crate) async fn run(timeline: &mut Timeline, actors: &mut Actors) -> Result<(), Aborted> {
     let mut disk = migration::create(timeline, actors, &CLASS).await?;
@@ -57,39 +61,46 @@ async fn wait_for_report(
 ) -> Result<(), Aborted> {
     timeline
         .step("the timeout is over: the migration is reported, both nodes stay attached", async |step| {
-            let leader = actors.cluster.leader(Duration::from_millis(LEADER_LIMIT_MS)).await?;
-            becomes_overdue(step, actors, disk, &leader.name, deadline).await?;
-            check_report(step, actors, disk, &leader).await
+            becomes_overdue(step, actors, disk, &actors.leader().await?.name, deadline).await?;
+            check_report(step, actors, disk).await
         })
         .await
 }
 
 /// The leader, and no other replica, reports the migration in its log and its gauge.
-async fn check_report(step: &mut Step, actors: &Actors, disk: &Disk, leader: &Leader) -> anyhow::Result<()> {
+async fn check_report(step: &mut Step, actors: &Actors, disk: &Disk) -> anyhow::Result<()> {
     let fragments = [disk.volume.id.as_str(), "WARN", "overdue migration", "both sides are in use"];
-    let line = wait_for_line(actors, &leader.name, &fragments).await?;
+    let (leader, (line, gauges)) = within_one_term(actors, "the leader's report", async |leader| {
+        Ok((line_of_term(actors, leader, &fragments)?, read_gauges(actors, leader, "1").await?))
+    })
+    .await?;
     step.note(format!("{}: {line}", leader.name));
-    check_gauge(step, actors, leader, "1").await
+    check_gauges(step, &gauges, &leader, "1");
+    Ok(())
 }
 
-async fn check_gauge(
-    step: &mut Step,
-    actors: &Actors,
-    leader: &Leader,
-    expected: &str,
-) -> anyhow::Result<()> {
+/// Fails unless the leader's gauge is `expected`. A leader reports 0 while no quorum answers it.
+async fn read_gauges(actors: &Actors, leader: &Leader, expected: &str) -> anyhow::Result<Gauges> {
+    let mut gauges = Gauges::new();
     for name in actors.cluster.controllers() {
-        let leads = name == leader.name;
         let value = match actors.cluster.metric(&name, OVERDUE).await {
             Ok(value) => value,
             // The replica that was just killed.
-            Err(_) if !leads => continue,
+            Err(_) if name != leader.name => continue,
             Err(error) => return Err(error),
         };
-        let (role, expected) = if leads { ("the leader", expected) } else { ("a follower", "0") };
+        ensure!(name != leader.name || value == expected, "{OVERDUE} of {name} is {value}");
+        gauges.insert(name, value);
+    }
+    Ok(gauges)
+}
+
+fn check_gauges(step: &mut Step, gauges: &Gauges, leader: &Leader, expected: &str) {
+    for (name, value) in gauges {
+        let (role, expected) =
+            if *name == leader.name { ("the leader", expected) } else { ("a follower", "0") };
         step.equal(format!("{OVERDUE} of {name}, {role}"), expected, value);
     }
-    Ok(())
 }
 
 async fn kill_leader_and_wait_for_report(
@@ -100,8 +111,7 @@ async fn kill_leader_and_wait_for_report(
     timeline
         .step("kill -9 the leader: the next one reports the migration too", async |step| {
             let killed = kill_leader(step, actors, disk, None, |_| Ok(())).await?;
-            let next = actors.cluster.leader(Duration::from_millis(LEADER_LIMIT_MS)).await?;
-            check_report(step, actors, disk, &next).await?;
+            check_report(step, actors, disk).await?;
             for through in survivors(actors, &killed) {
                 let volume = actors.history(&through, disk).await?;
                 step.equal(format!("phase through {through}"), "Overdue", &running(&volume)?.phase);
@@ -122,16 +132,14 @@ async fn observe_unchanged(
         .step(
             "three times the timeout is over, both nodes use the volume: nothing is detached",
             async |step| {
-                let end_ms = deadline.ledger_ms + TIMEOUT_SECONDS * 1_000 * (TIMEOUT_MULTIPLE - 1);
-                let through = actors.cluster.leader(Duration::from_millis(LEADER_LIMIT_MS)).await?.name;
+                // Not by the ledger's clock: it stands still on a follower, and an election sets it back to the last entry.
+                let end = deadline.at + Duration::from_secs(TIMEOUT_SECONDS * (TIMEOUT_MULTIPLE - 1));
+                let through = actors.leader().await?.name;
                 let expected =
                     format!("Overdue, {SOURCE} Granted, {TARGET} Granted, both connected, 0 reaps");
                 let (mut observations, mut unexpected) = (0, Vec::new());
-                loop {
+                while Instant::now() < end || observations < MIN_OBSERVATIONS {
                     let volume = actors.history(&through, disk).await?;
-                    if volume.ledger_time_ms >= end_ms && observations >= MIN_OBSERVATIONS {
-                        break;
-                    }
                     let phase = running(&volume).map_or("no migration", |migration| &migration.phase);
                     let nodes = [SOURCE, TARGET];
                     let is_both = nodes.iter().all(|node| actors.cluster.is_connected(node, &disk.volume.id));
@@ -163,21 +171,16 @@ async fn check_history(
 ) -> Result<(), Aborted> {
     timeline
         .step("the ledger's history has no reap", async |step| {
-            let leader = actors.cluster.leader(Duration::from_millis(LEADER_LIMIT_MS)).await?;
-            let volume = actors.history(&leader.name, disk).await?;
+            let volume = actors.history(&actors.leader().await?.name, disk).await?;
             note_history(step, &volume, deadline.migration)?;
             step.equal("reaps decided", 0, records(&volume, "ReapDecided", deadline.migration).len());
             let overdue = records(&volume, "MigrationOverdue", deadline.migration).len();
             step.equal("recorded as overdue", 1, overdue);
             step.equal("force-detached nodes", "", volume.cut_off_nodes.join(", "));
-            poll_until(event_timeout(), "the gauge", async || {
-                let value = actors.cluster.metric(&leader.name, OVERDUE).await?;
-                ensure!(value == "0", "{OVERDUE} is {value}");
-                Ok(())
-            })
-            .await
-            .context("no migration is overdue")?;
-            check_gauge(step, actors, &leader, "0").await
+            let at_zero = async |leader: &Leader| read_gauges(actors, leader, "0").await;
+            let (leader, gauges) = within_one_term(actors, "no migration is overdue", at_zero).await?;
+            check_gauges(step, &gauges, &leader, "0");
+            Ok(())
         })
         .await
 }

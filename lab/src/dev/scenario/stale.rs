@@ -15,10 +15,10 @@ use anyhow::{Context as _, ensure};
 use proto::operator::v1::{Migration, Volume};
 use tokio::time::{Instant, sleep};
 
-use super::actors::{Actors, Disk, LEADER_LIMIT_MS, SOURCE, TARGET, THIRD, describe_migrations};
+use super::actors::{Actors, Disk, SOURCE, TARGET, THIRD, describe_migrations};
 use super::overdue::{
-    self, CLASS, Deadline, becomes_overdue, event_timeout, kill_leader, log_lines, note_history, only,
-    phases, poll_until, records, running, stop_vm, survivors, wait_for_line,
+    self, CLASS, Deadline, becomes_overdue, event_timeout, kill_leader, line_of_term, log_lines,
+    note_history, only, phases, poll_until, records, running, stop_vm, survivors, within_one_term,
 };
 use super::timeline::{Aborted, Step, Timeline};
 use super::{cut, failover, migration};
@@ -100,9 +100,9 @@ async fn suspend_source(
 ) -> Result<Leader, Aborted> {
     timeline
         .step("node-a reports that the volume is unused; its plugin is suspended", async |step| {
-            let leader = actors.cluster.leader(Duration::from_millis(LEADER_LIMIT_MS)).await?;
             let fragments = [disk.volume.id.as_str(), SOURCE_IS_IDLE, "target node-b: unknown"];
-            let line = wait_for_line(actors, &leader.name, &fragments).await?;
+            let logged = async |leader: &Leader| line_of_term(actors, leader, &fragments);
+            let (leader, line) = within_one_term(actors, "the report of node-a", logged).await?;
             step.note(format!("{}: {line}", leader.name));
             let volume = actors.history(&leader.name, disk).await?;
             step.equal("reaps decided without the report of node-b", 0, reaps(&volume, deadline));
@@ -244,7 +244,7 @@ async fn check_history(
 ) -> Result<(), Aborted> {
     timeline
         .step("the ledger's history has one reap", async |step| {
-            let leader = actors.cluster.leader(Duration::from_millis(LEADER_LIMIT_MS)).await?;
+            let leader = actors.leader().await?;
             let volume = actors.history(&leader.name, disk).await?;
             note_history(step, &volume, deadline.migration)?;
             let facts: Vec<&str> = volume.history.iter().map(|record| record.fact.as_str()).collect();
