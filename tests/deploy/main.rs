@@ -16,6 +16,7 @@
 //! - `supply_chain`: what a release is made of
 //! - `trial`: the guards of `deploy/trial`
 //! - `verdict`: the records of `tests/long` and the gate, which a release needs
+//! - `by_case`: `tests/long --by-case pair` records a pass only if each case has passed on the same files
 //! - `versions`: each build has a version of its own
 //! - `strict`: each object fits its type in the Kubernetes API, without unknown fields; `custom` does this
 //!   for CRDs
@@ -36,6 +37,7 @@ mod appliances;
 mod backups;
 mod broken;
 mod build;
+mod by_case;
 mod changed_blocks;
 mod chart;
 mod conventions;

@@ -4,13 +4,11 @@
 //!   client
 //! - `sources`: unfinished work, and text that must not be in the repository
 //! - `bounds`: each parser of a controller has a bound on its memory
-//! - `by_case`: `tests/long --by-case pair` records a pass only if each case has passed on the same files
 //! - `core`: the state machine has no IO, clock or randomness
 //! - `documents`: the paths in ARCHITECTURE.md and docs/design.md exist
 //! - `links`: the pages and headings that documents, messages and the chart refer to exist
 
 mod bounds;
-mod by_case;
 mod circles;
 mod core;
 mod documents;
